@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import sys
 
+from kvtop.cli.file_guard import check_run
 from kvtop.config.settings import Config
 from kvtop.util import redact
 
 
 def apply_global_options(config: Config) -> None:
-    """Apply ``--no-redact`` and ``--debug``. Raises UsageError if the log cannot be written."""
+    """Check the run's output files, and apply ``--no-redact`` and ``--debug``.
+
+    Raises UsageError if an output would destroy a file, or if the log cannot be written.
+    """
+    check_run(config)
     redact.set_enabled(not config.no_redact)
     redact.set_command(config.command)
     if config.debug is not None:

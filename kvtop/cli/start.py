@@ -14,11 +14,13 @@ import logging
 import sys
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, redirect_stdout
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from kvtop.cli.metrics import serving_metrics
 from kvtop.cli.shutdown import Shutdown, print_saved_paths, run_event_loop, stop_recording
 from kvtop.cli.streams import open_stdout_substitute, show_status
+from kvtop.cli.targets import DEFAULT_RECORDING
 from kvtop.config.settings import Config, UsageError
 from kvtop.linux.terminal import is_background_job
 from kvtop.session import make_session
@@ -158,6 +160,7 @@ async def _run_to_end(
         await cancel(exporting)
         await session.stop()
         _print_epilogue(session)
+        _keep_earlier_recording(session, start)
         _log.info("ended")
 
 
@@ -191,6 +194,22 @@ def _print_epilogue(session: Session) -> None:
     if session.epilogue:
         print(f"kvtop: {session.epilogue}.", file=sys.stderr)
     print_saved_paths(session.saved_paths)
+
+
+def _keep_earlier_recording(session: Session, start: asyncio.Task[None]) -> None:
+    """Say where the earlier file of ``--record`` is. After a good run, it becomes FILE.old."""
+    path, recorder = session.config.record, session.recorder
+    if path is None or recorder is None or (backup := recorder.backup) is None:
+        return
+    from kvtop.session.earlier_recording import replace_old  # A slow import: see `head_start`.
+
+    has_started = start.done() and not start.cancelled() and start.exception() is None
+    ending = session.state.command_exit
+    has_failed = not has_started or recorder.problem or (ending is not None and ending.exit_status)
+    # Under the default name, the user has not asked to replace anything.
+    if not has_failed and path != Path(DEFAULT_RECORDING):
+        backup = replace_old(path, backup)
+    print(f"kvtop: the earlier recording is now {safe_text(str(backup))}.", file=sys.stderr)
 
 
 async def _import_ui(session: Session, start: asyncio.Task[None]) -> None:

@@ -10,9 +10,17 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, redirect_stderr, redirect_stdout, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, BinaryIO, cast
 
-from kvtop.linux.output_files import UnsafePathError, open_replacement, write_file, write_new_file
+from kvtop.linux.output_files import (
+    UnsafePathError,
+    check_can_replace,
+    is_stream,
+    open_for_append,
+    open_replacement,
+    write_file,
+    write_new_file,
+)
 from kvtop.linux.terminal import is_background_job
 from kvtop.util import ascii_fallback
 from kvtop.util.formatting import plural
@@ -42,13 +50,11 @@ class OutputError(Exception):
 
 
 class _RawStdout(io.FileIO):
-    destination = "standard output"
-
     def write(self, data: ReadableBuffer) -> int:
         try:
             return super().write(data)
         except OSError as error:
-            raise OutputError(error, self.destination) from None
+            raise OutputError(error, "standard output") from None
 
 
 class _RawStderr(io.FileIO):
@@ -139,14 +145,57 @@ def _wrap(
     )
 
 
-def open_stdout_substitute(path: Path) -> io.TextIOWrapper:
-    """Create or replace a file, and return a stream to use in place of standard output.
+class _ReportFile(io.BufferedIOBase):
+    """Replaces a file at the first flush, so that a run without a report leaves the file alone."""
 
-    Raises OSError if the file cannot be opened. Failed writes raise OutputError.
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._pending = bytearray()
+        self._descriptor = -1
+        if is_stream(path):
+            self._descriptor = open_for_append(path)
+        else:
+            check_can_replace(path)
+
+    def writable(self) -> bool:
+        return True
+
+    def isatty(self) -> bool:
+        return os.isatty(self._descriptor)
+
+    def fileno(self) -> int:
+        return self._descriptor
+
+    def write(self, data: ReadableBuffer) -> int:
+        self._pending += data
+        return memoryview(data).nbytes
+
+    def flush(self) -> None:
+        data, self._pending = bytes(self._pending), bytearray()
+        try:
+            if self._descriptor >= 0:
+                with open(self._descriptor, "wb", closefd=False) as file:
+                    file.write(data)
+            elif data:
+                self._descriptor = open_replacement(self._path, data)
+        except OSError as error:
+            raise OutputError(error, safe_text(str(self._path))) from None
+
+    def close(self) -> None:
+        try:
+            super().close()
+        finally:
+            if self._descriptor >= 0:
+                os.close(self._descriptor)
+                self._descriptor = -1
+
+
+def open_stdout_substitute(path: Path) -> io.TextIOWrapper:
+    """Return a stream to a file, to use in place of standard output. Flush after each report.
+
+    Raises OSError if the file cannot be created. Failed writes raise OutputError.
     """
-    raw = _RawStdout(open_replacement(path), "w")
-    raw.destination = safe_text(str(path))
-    return _wrap(raw, None, line_buffering=False)
+    return io.TextIOWrapper(cast(BinaryIO, _ReportFile(path)), "utf-8", "backslashreplace")
 
 
 def write_output(name: str, data: bytes, *, may_replace: bool = True) -> bool:

@@ -15,6 +15,7 @@ from kvtop.config.settings import (
 _DESCRIPTION = f"""\
 Record a command until it ends, and print a report. The file is {DEFAULT_RECORDING}, or
 that of -o FILE. Without a target, record the whole machine until Ctrl-C.
+An earlier {DEFAULT_RECORDING} is renamed, and never deleted.
 
   kvtop record -F 99 -g ./app
   kvtop record -p 4211 -- sleep 30     a running process, for 30 seconds

@@ -6,12 +6,12 @@ import argparse
 import sys
 from pathlib import Path
 
+from kvtop.cli.file_guard import check_outputs, named_outputs
 from kvtop.cli.input_limits import with_input_limits
 from kvtop.cli.inputs import add_input_arguments, load_input, reject_filters_of_recording
 from kvtop.cli.loader import is_directory, locate
 from kvtop.cli.outputs import add_output_arguments, formats_by_path, write_files
 from kvtop.cli.streams import STDOUT
-from kvtop.config.settings import UsageError
 from kvtop.formats.detect import INPUT_FORMATS_HELP
 from kvtop.formats.model import RecordedProfile
 from kvtop.formats.read import STDIN
@@ -44,6 +44,7 @@ def run(arguments: argparse.Namespace) -> int:
     """Write the files and return the exit code. Raises UsageError for bad input."""
     paths = arguments.output or [_named_after_input(arguments)]
     formats = formats_by_path("report", paths, arguments.format)
+    check_outputs(named_outputs("-o", formats), [arguments.file])
     profile = load_input(arguments, needs_samples=False)
     reject_filters_of_recording(arguments, profile)
     # A recording's other notes are about --event, which its report lacks.
@@ -63,8 +64,6 @@ def _named_after_input(arguments: argparse.Namespace) -> str:
         stem = Path(locate(name).name).stem
     else:
         stem = name.removesuffix(Path(name).suffix)
-    if stem + suffix == name:
-        raise UsageError("the report would have the same name as the input; use -o FILE.")
     return str(unused_path(Path(stem), suffix))
 
 

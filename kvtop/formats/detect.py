@@ -154,12 +154,21 @@ def detect(head: bytes, was_gzipped: bool = False) -> Format:
 
 def is_recording(head: bytes) -> bool:
     """Return whether the first bytes of a file are those of a kvtop recording."""
+    return _gunzip_start(head).startswith(_RECORDING_START)
+
+
+def is_perf_data(head: bytes) -> bool:
+    """Return whether the first bytes of a file are those of a perf.data, which may be gzipped."""
+    return (_gunzip_start(head) or head).startswith(_PERF_DATA_MAGIC)
+
+
+def _gunzip_start(head: bytes) -> bytes:
+    """Return enough decompressed bytes to tell a file's format, or b"" if it is not gzip."""
     decompressor = zlib.decompressobj(zlib.MAX_WBITS | 16)  # 16 selects the gzip container.
     try:
-        start = decompressor.decompress(head, len(_RECORDING_START))
+        return decompressor.decompress(head, len(_RECORDING_START))
     except zlib.error:
-        return False
-    return start.startswith(_RECORDING_START)
+        return b""
 
 
 def _has_only_pprof_fields(head: bytes) -> bool:

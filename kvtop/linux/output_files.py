@@ -6,8 +6,8 @@ from redirecting or reading the output:
 - A path is resolved one component at a time, relative to an open directory, and the kernel never
   follows a symlink for us. Swapping a component after it was checked has no effect.
 - A symlink, FIFO or device is used only if no other user can have put it there.
-- A file that the user named is replaced atomically by a new one. Any other file is created with
-  O_EXCL.
+- A file that the user named is replaced atomically, once its new content is complete. Any other
+  file is created with O_EXCL. (`kvtop.cli.file_guard` decides which files a user may name.)
 - Files have mode 600 and directories 700: profiles, recordings and reports can all hold secrets.
 - Under sudo, new files belong to the invoking user, except in root's own directories. That user's
   symlinks are followed only to places where they can write without sudo.
@@ -98,16 +98,33 @@ def replace_durably(path: Path) -> Iterator[BinaryIO]:
             os.fsync(directory)
 
 
-def open_replacement(path: Path) -> int:
-    """Atomically replace a file with an empty one, and return a descriptor for writing.
+def is_stream(path: Path) -> bool:
+    """Return whether a path is a pipe, a terminal or an inherited descriptor. Never raises."""
+    with suppress(OSError), _resolve(path) as location:
+        return location.is_stream
+    return False
 
-    A pipe, a terminal or an inherited descriptor is opened instead of replaced.
-    """
+
+def read_start(path: Path, size: int) -> bytes:
+    """Return the first bytes of the regular file that writing to ``path`` would change."""
+    with _resolve(path) as location, os.fdopen(_open_regular(location, os.O_RDONLY), "rb") as file:
+        return file.read(size)
+
+
+def check_can_replace(path: Path) -> None:
+    """Raise OSError if `open_replacement` could not create the file. Nothing is changed."""
     with _resolve(path) as location:
-        if location.is_stream:
-            return _open_stream(location)
-        with _replacement(location) as file:
-            return os.dup(file.fileno())
+        if location.entry is not None:
+            _check_regular(location.entry, path)
+        os.close(_create_unnamed(location.directory))
+
+
+def open_replacement(path: Path, data: bytes) -> int:
+    """Atomically replace a file with ``data``, and return a descriptor for writing more."""
+    with _resolve(path) as location, _replacement(location) as file:
+        file.write(data)
+        file.flush()
+        return os.dup(file.fileno())
 
 
 def open_for_append(path: Path, *, make_parents: bool = False) -> int:
@@ -130,11 +147,11 @@ def check_room(path: Path, size: int) -> None:
     """
     while path.parent != path and not os.path.lexists(path.parent):
         path = path.parent
-    with _resolve(path, follow_last=False) as location:
-        temporary = _temporary_name()
-        with os.fdopen(_create(location.directory, temporary), "wb") as file:
-            os.unlink(temporary, dir_fd=location.directory)
-            file.write(os.urandom(size))  # A file system may compress zeros to nothing.
+    with (
+        _resolve(path, follow_last=False) as location,
+        os.fdopen(_create_unnamed(location.directory), "wb") as file,
+    ):
+        file.write(os.urandom(size))  # A file system may compress zeros to nothing.
 
 
 def _check_unreadable_for_others(entry: os.stat_result, path: Path) -> None:
@@ -171,14 +188,13 @@ def create_file(path: Path) -> int:
 
 def write_new_file(path: Path, data: bytes) -> None:
     """Create a new file with this content, as `create_file` does. Remove it if writing fails."""
-    descriptor = create_file(path)
-    try:
-        with os.fdopen(descriptor, "wb") as file:
+    with _resolve(path, make_parents=True, follow_last=False) as location:
+        descriptor = _create_for_user(location)
+        with (
+            _removed_on_failure(location.directory, location.name),
+            os.fdopen(descriptor, "wb") as file,
+        ):
             file.write(data)
-    except BaseException:
-        with suppress(OSError):
-            remove_file(path)
-        raise
 
 
 class OutputDirectory:
@@ -194,11 +210,16 @@ class OutputDirectory:
         """A path by which child processes reach this very directory while it is open."""
         return Path(f"/proc/{os.getpid()}/fd/{self._descriptor}")
 
-    def new_file(self, name: str) -> BinaryIO:
-        """Create a file. Raises FileExistsError if anything has that name."""
+    @contextmanager
+    def new_file(self, name: str) -> Iterator[BinaryIO]:
+        """Yield a new file, which is removed again if the block fails.
+
+        Raises FileExistsError if anything has that name.
+        """
         descriptor = _create(self._descriptor, name)
-        _hand_over(descriptor, self._descriptor, name)
-        return os.fdopen(descriptor, "wb")
+        with _removed_on_failure(self._descriptor, name), os.fdopen(descriptor, "wb") as file:
+            _hand_over(descriptor, self._descriptor, name)
+            yield file
 
     @contextmanager
     def subdirectory(self, name: str) -> Iterator[OutputDirectory]:
@@ -211,11 +232,18 @@ class OutputDirectory:
 
 @contextmanager
 def new_directory(path: Path) -> Iterator[OutputDirectory]:
-    """Create a directory and its parents. Raises FileExistsError if anything has that name."""
+    """Create a directory and its parents. Raises FileExistsError if anything has that name.
+
+    The directory is removed again if it is still empty when the block ends.
+    """
     with _resolve(path, make_parents=True, follow_last=False) as location:
         _make_directory(location.directory, location.name)
-        with _closing(_open_directory(location.directory, location.name)) as descriptor:
-            yield OutputDirectory(descriptor, path.absolute())
+        try:
+            with _closing(_open_directory(location.directory, location.name)) as descriptor:
+                yield OutputDirectory(descriptor, path.absolute())
+        finally:
+            with suppress(OSError):
+                os.rmdir(location.name, dir_fd=location.directory)
 
 
 @contextmanager
@@ -609,6 +637,13 @@ def _create(directory: int, name: str, flags: int = 0) -> int:
     return os.open(name, flags, _FILE_MODE, dir_fd=directory)
 
 
+def _create_unnamed(directory: int) -> int:
+    temporary = _temporary_name()  # Not every file system has O_TMPFILE.
+    descriptor = _create(directory, temporary)
+    os.unlink(temporary, dir_fd=directory)
+    return descriptor
+
+
 def _create_for_user(location: _PathEnd) -> int:
     descriptor = _create(location.directory, location.name, os.O_APPEND)
     _hand_over(descriptor, location.directory, location.name)
@@ -646,15 +681,21 @@ def _replacement(location: _PathEnd) -> Iterator[BinaryIO]:
     directory = location.directory
     temporary = _temporary_name()
     descriptor = _create(directory, temporary)
-    try:
+    with _removed_on_failure(directory, temporary):
         with os.fdopen(descriptor, "wb") as file:
             if not _replaces_file_of_root(location):
                 _hand_over(descriptor, directory, location.name)
             yield file
         os.rename(temporary, location.name, src_dir_fd=directory, dst_dir_fd=directory)
+
+
+@contextmanager
+def _removed_on_failure(directory: int, name: str) -> Iterator[None]:
+    try:
+        yield
     except BaseException:
         with suppress(OSError):
-            os.unlink(temporary, dir_fd=directory)
+            os.unlink(name, dir_fd=directory)
         raise
 
 
@@ -670,18 +711,27 @@ def _open_stream(location: _PathEnd) -> int:
 
 
 def _open_own_file(location: _PathEnd, flags: int) -> int:
-    entry = location.entry
-    if entry is None:
-        raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(location.path))
-    _check_regular(entry, location.path)
+    entry = _regular_entry(location)
     if not _is_trusted(entry.st_uid):
         raise UnsafePathError(location.path, "it belongs to another user; choose another name")
     if entry.st_nlink > 1:
         raise UnsafePathError(location.path, "it is a hard link; choose another name")
+    return _open_regular(location, flags)
+
+
+def _open_regular(location: _PathEnd, flags: int) -> int:
+    _regular_entry(location)
     # O_NONBLOCK: a FIFO that takes its place at this moment must not block kvtop.
     descriptor = _open_unchanged(location, flags | os.O_NONBLOCK)
     os.set_blocking(descriptor, True)
     return descriptor
+
+
+def _regular_entry(location: _PathEnd) -> os.stat_result:
+    if location.entry is None:
+        raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(location.path))
+    _check_regular(location.entry, location.path)
+    return location.entry
 
 
 def _open_unchanged(location: _PathEnd, flags: int) -> int:

@@ -49,13 +49,13 @@ int main(int count, char **arguments, char **environment) {
 }
 """
 KILLS_FIRST_PERF = r"""
-kill -9 $(sed -n 's/.*PID \([0-9]*\) started: perf [r]ecord.*/\1/p' "$0")
-until [ $(grep -c 'started: perf [r]ecord' "$0") -gt 1 ]; do sleep 0.1; done
+kill -9 $(sed -n 's/.*PID \([0-9]*\) started: perf [r]ecord.*/\1/p' "$0/log")
+until [ $(grep -c 'started: perf [r]ecord' "$0/log") -gt 1 ]; do sleep 0.1; done
 """
 RUNS_UNTIL_SAMPLED = """
 import sys
 def wait_for_sampler():
-    while "python: ok" not in open(sys.argv[1]).read():
+    while "python: ok" not in open(sys.argv[1] + "/log").read():
         sum(range(10**5))
     sum(range(10**7))
 wait_for_sampler()
@@ -139,7 +139,7 @@ def test_only_the_first_perf_of_a_command_skips_existing_mappings(tmp_path: Path
         pytest.skip("needs perf 5.16")
     log = tmp_path / "log"
 
-    kvtop("--once", "--debug", log, "--", "sh", "-c", KILLS_FIRST_PERF, log)
+    kvtop("--once", "--debug", log, "--", "sh", "-c", KILLS_FIRST_PERF, tmp_path)
 
     first, second = re.findall(r"started: perf record.*", log.read_text())[:2]
     assert "--synth=task" in first
@@ -164,7 +164,7 @@ def test_python_gets_one_sampler_which_starts_before_perf(tmp_path: Path) -> Non
 def test_a_runtime_that_appears_unexpectedly_is_sampled_too(tmp_path: Path) -> None:
     log, program = tmp_path / "log", compiled(tmp_path, STARTS_PYTHON_UNSEEN)
     (script := tmp_path / "script.py").write_text(RUNS_UNTIL_SAMPLED)
-    command = program, sys.executable, script, log
+    command = program, sys.executable, script, tmp_path
     assert not may_run_runtime(str(program))
 
     result = kvtop("--once", "--json", "--full", "--debug", log, "--", *command)

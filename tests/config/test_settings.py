@@ -149,11 +149,6 @@ def test_a_dash_is_not_taken_for_the_name_of_a_report_file(home: dict[str, str])
         load(flags("--report", "-"), home)
 
 
-def test_the_report_and_the_recording_cannot_share_a_file(home: dict[str, str]) -> None:
-    with pytest.raises(UsageError, match="give each its own file"):
-        load(flags("--report", "a.kvtop", "--record", str(Path("a.kvtop").absolute())), home)
-
-
 def test_completion_choices_match_the_parser() -> None:
     for option in OPTIONS:
         for choice in option.choices:

@@ -185,6 +185,20 @@ def test_failed_write_leaves_no_new_file() -> None:
     assert on_machine({"/mnt": None}, write) == []
 
 
+@pytest.mark.live
+def test_failed_write_leaves_neither_a_file_nor_an_empty_directory() -> None:
+    def write() -> list[Path]:
+        with (
+            pytest.raises(OSError, match="No space"),
+            new_directory(Path("/mnt/out")) as directory,
+            directory.new_file("perf.svg") as file,
+        ):
+            file.write(bytes(2 << 20))
+        return list(Path("/mnt").iterdir())
+
+    assert on_machine({"/mnt": None}, write) == []
+
+
 def test_log_is_appended_to(tmp_path: Path) -> None:
     path = tmp_path / "log"
     path.write_bytes(b"first ")
@@ -210,7 +224,8 @@ def test_open_directory_is_not_redirected_by_a_symlink_in_its_place(tmp_path: Pa
         (tmp_path / "out").rename(tmp_path / "moved")
         (tmp_path / "out").symlink_to("elsewhere")
 
-        directory.new_file("file").close()
+        with directory.new_file("file") as file:
+            file.write(b"data")
 
         assert (directory.stable_path / "file").samefile(tmp_path / "moved" / "file")
     assert not (tmp_path / "elsewhere" / "file").exists()

@@ -25,7 +25,7 @@ from kvtop.linux.output_files import (
     write_new_file,
 )
 from kvtop.session.debug_log import LogFileHandler
-from kvtop.session.recorder import back_up_existing
+from kvtop.session.earlier_recording import back_up_existing
 from tests.collectors.helpers import KVTOP, compiled, installed, kvtop, processes
 from tests.corpus.selection import RUNS
 from tests.e2e.terminal import Terminal

@@ -16,7 +16,8 @@ from kvtop.model.events import Health, MarkerKind, NodeState, NodeStatus, Role, 
 from kvtop.model.profile.model import Split
 from kvtop.model.profile.ring import ALL_SAMPLES, SampleRing
 from kvtop.model.state.run_state import RunState
-from kvtop.session.recorder import Recorder, back_up_existing
+from kvtop.session.earlier_recording import back_up_existing
+from kvtop.session.recorder import Recorder
 from tests.factories.run import START, make_state, play, targets
 from tests.factories.server import served
 from tests.factories.session import config

@@ -8,7 +8,7 @@ from kvtop.commands.watch.push.spool import Spool
 from kvtop.fleet.clickhouse.address import parse_destination
 from kvtop.fleet.clickhouse.client import Login
 from kvtop.fleet.clickhouse.read import open_fleet
-from kvtop.formats.recording.files import recordings_in
+from kvtop.formats.recording.files import RecordingFiles, recordings_in
 from kvtop.formats.recording.reader import Recording
 from tests.fleet.clickhouse.hosts import total_samples
 from tests.fleet.clickhouse.servers import PROGRAM, TIMEOUT_SECONDS, running_shards
@@ -58,6 +58,16 @@ def test_the_segment_has_all_samples(directory):
     [segment] = recordings_in(directory)
 
     assert len(Recording.open(segment).load_state().ring) == SAMPLES
+
+
+def test_the_limits_apply_to_these_files(directory):
+    assert {path.suffix for path in directory.glob("*-*")} == {".kvtop", ".html"}
+    files = RecordingFiles(directory, size=1, keep=0)
+
+    files.next_incident_path(0)
+    files.next_path(0)
+
+    assert list(directory.glob("*-*")) == []
 
 
 @pytest.mark.live

@@ -11,6 +11,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from kvtop import __version__
+from kvtop.cli.file_guard import check_outputs, named_outputs
 from kvtop.cli.input_limits import add_limit_argument, with_input_limits
 from kvtop.cli.streams import STDOUT, write_output
 from kvtop.commands.diff.comparison import Comparison, compare
@@ -147,6 +148,7 @@ def run(arguments: argparse.Namespace) -> int:
     before, after = _split_paths(arguments.before), _split_paths(arguments.after)
     if STDIN in before and STDIN in after:
         raise UsageError("only one of the files can be standard input.")
+    check_outputs(named_outputs("-o", [arguments.output]), [*before, *after])
     try:
         conditions = [parse_condition(text) for text in arguments.fail_on]
     except ConditionError as error:

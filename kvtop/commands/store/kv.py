@@ -11,6 +11,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
+from kvtop.cli.file_guard import FileKind, Output, check_outputs
 from kvtop.commands.store.endpoints import VARIABLE, add_target_arguments, fail, find_cluster
 from kvtop.config.settings import UsageError
 from kvtop.config.values import integer, number
@@ -189,6 +190,8 @@ async def _list_members(addresses: Addresses) -> int:
 
 
 async def _back_up(arguments: argparse.Namespace, addresses: Addresses) -> int:
+    inputs = [arguments.config] if arguments.config else []
+    check_outputs([Output("backup", arguments.file, FileKind.BACKUP)], inputs)
     async with _clerk(arguments, addresses) as clerk:
         chunks = [chunk async for chunk in clerk.stream_backup()]
     try:

@@ -14,6 +14,7 @@ import argparse
 import asyncio
 import fcntl
 import os
+import re
 import shlex
 import signal
 import sys
@@ -104,6 +105,7 @@ Metrics: {", ".join(METRICS)}. Events: {", ".join(EVENTS)}.
 A service selected by name, port, cgroup, container or unit is watched again after a restart.
 """
 INDEX = "incidents.txt"
+_START_OF_INDEX_LINE = re.compile(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d ")
 _LOCK_FILE = ".lock"
 _MAX_INCIDENTS_IN_INDEX = 1000
 _MAX_INCIDENT_LENGTH = 900
@@ -491,6 +493,8 @@ class Watch(Struct):
         index = self.files.directory / INDEX
         with Safeguard(f"Cannot add the incident to {index}", _say):
             lines = _read_index(index.parent) if index.exists() else []
+            if lines and not _START_OF_INDEX_LINE.match(lines[0]):
+                raise UsageError("kvtop watch did not write that file; use another --output-dir.")
             if replaced is not None and replaced.in_index in lines:
                 lines.remove(replaced.in_index)
             lines = [*lines, logged.in_index][-_MAX_INCIDENTS_IN_INDEX:]

@@ -1,4 +1,4 @@
-"""Records a session for days, into a series of files, and pauses while the disk is full."""
+"""Records a session for days, into a series of files, and pauses while it cannot write."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ class FlightRecorder:
             self._start_file(now)
         elif self._pause_reason and now - self._file_started_at > _SECONDS_TO_CONFIRM_RECOVERY:
             self._pause_reason = ""
-            self._notify("Disk space is available again. Recording has resumed.")
+            self._notify("Recording has resumed.")
 
     def _start_if_possible(self, now: float) -> None:
         if self._recorder.problem:
@@ -107,7 +107,7 @@ class FlightRecorder:
         if not self._pause_reason:
             self._file_ended_at = now
             self._pause_reason = reason
-            self._notify(f"{reason} Recording is paused until disk space is available.")
+            self._notify(f"{reason} Recording is paused, and resumes when that is fixed.")
 
 
 def _wall_offset() -> float:

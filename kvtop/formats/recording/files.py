@@ -2,11 +2,15 @@
 
 Only the limits on size and age delete anything. A full disk does not, because whatever filled it
 would take the freed space too, and the recordings are needed to explain what happened.
+
+The directory may also hold the user's files. A file of an earlier run counts as ``kvtop watch``'s
+own only if it has exactly a generated name, and its content says that ``kvtop watch`` wrote it.
 """
 
 from __future__ import annotations
 
 import os
+import re
 import time
 from collections import deque
 from collections.abc import Callable
@@ -15,11 +19,15 @@ from math import inf
 from pathlib import Path
 
 from kvtop.config.fault_isolation import Safeguard
-from kvtop.linux.output_files import prepare_data_directory, remove_file, unused_path
+from kvtop.formats.recording.meta import RecordingError
+from kvtop.formats.recording.reader import Recording
+from kvtop.linux.output_files import prepare_data_directory, read_start, remove_file, unused_path
 
 _INCIDENT_PREFIX = "incident-"
-_TIMESTAMPED = "[0-9][0-9][0-9][0-9]-??-??_??-??-??*.kvtop"
-"""Glob for generated segment names. Only segments, incidents and their reports may be deleted."""
+_GENERATED_NAME = re.compile(r"(incident-)?\d{4}-\d\d-\d\d_\d\d-\d\d-\d\d(_\d+)?\.kvtop")
+_TITLE_OF_INCIDENT = re.compile(rb"<title>\d\d:\d\d:\d\d .* kvtop report</title>")
+"""Matches the title of an incident's report. ``kvtop report`` does not start one with a time."""
+_BYTES_TO_TITLE = 16 << 10
 _FILES_PER_DIRECTORY = 20
 """The number of full-size recordings that fit within the directory's size limit. This determines
 the size limit of each file.
@@ -54,8 +62,9 @@ class RecordingFiles:
         self._max_age = keep
         self._notify = notify
         # The order is tracked here, because names and times go backwards if the clock is reset.
-        self._segments = deque(_oldest_first(directory, _TIMESTAMPED))
-        self._incidents = deque(_oldest_first(directory, _INCIDENT_PREFIX + _TIMESTAMPED))
+        self._segments = deque(filter(_is_own_recording, recordings_in(directory)))
+        incidents = _oldest_first(directory, f"{_INCIDENT_PREFIX}*.kvtop")
+        self._incidents = deque(filter(_is_own_recording, incidents))
 
     def next_path(self, wall: float) -> Path:
         """Make room for a new segment, and return a path named after the Unix time ``wall``."""
@@ -134,8 +143,27 @@ def _age(path: Path) -> float:
         return inf
 
 
-def _with_report(recording: Path) -> tuple[Path, Path]:
-    return recording, recording.with_suffix(".html")
+def _is_own_recording(path: Path) -> bool:
+    if not _GENERATED_NAME.fullmatch(path.name) or not _is_regular_file(path):
+        return False
+    try:
+        return Recording.open(path).meta.command[:2] == ("kvtop", "watch")
+    except RecordingError:
+        return False
+
+
+def _with_report(recording: Path) -> list[Path]:
+    """Return a recording, and its report if ``kvtop watch`` has written one."""
+    report = recording.with_suffix(".html")
+    if recording.name.startswith(_INCIDENT_PREFIX) and _is_regular_file(report):
+        with suppress(OSError):
+            if _TITLE_OF_INCIDENT.search(read_start(report, _BYTES_TO_TITLE)):
+                return [recording, report]
+    return [recording]
+
+
+def _is_regular_file(path: Path) -> bool:
+    return path.is_file() and not path.is_symlink()
 
 
 def _size(recording: Path) -> int:

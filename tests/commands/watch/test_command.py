@@ -111,6 +111,30 @@ def test_an_oom_kill_is_stated_once(tmp_path: Path, capsys: pytest.CaptureFixtur
     assert line.count("killed") == 1
 
 
+@pytest.mark.live
+def test_a_later_run_recognizes_the_report_of_an_incident(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sys, "argv", ["kvtop", "watch"])
+    run_watch(tmp_path, "p99>20ms", seconds=30)
+    (report,) = tmp_path.glob("*.html")
+
+    RecordingFiles(tmp_path, size=1, keep=0).next_incident_path(0)
+
+    assert not report.exists()
+
+
+def test_a_file_of_the_user_is_not_taken_for_the_index(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / INDEX).write_text("my notes\n")
+
+    run_watch(tmp_path, "p99>20ms", seconds=25, recent_saves=[START] * 10)
+
+    assert (tmp_path / INDEX).read_text() == "my notes\n"
+    assert "kvtop watch did not write that file" in capsys.readouterr().out
+
+
 def test_an_incident_is_in_the_index_as_soon_as_it_begins(tmp_path: Path) -> None:
     session, indexes = PlayedSession(config("--duration", "25"), make_state()), list[str]()
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import resource
 import shutil
 from pathlib import Path
 
@@ -73,7 +74,7 @@ def test_a_full_disk_and_its_recovery_are_each_reported_once(free_bytes: int, re
 
     paused, resumed = on_machine({"/mnt": None}, lambda: asyncio.run(record()))
     assert reason in paused
-    assert resumed == "Disk space is available again. Recording has resumed."
+    assert resumed == "Recording has resumed."
 
 
 async def test_a_full_disk_costs_only_the_segments_that_have_expired(
@@ -104,3 +105,18 @@ async def test_recording_goes_on_after_its_directory_is_deleted(tmp_path: Path) 
     await recorder.stop()
 
     assert len(recordings_in(files.directory)) == 1
+
+
+async def test_another_write_error_is_not_blamed_on_the_disk(tmp_path: Path) -> None:
+    state, notices = make_state(), list[str]()
+    files = RecordingFiles(tmp_path, 1e9, 1e9)
+    recording = FlightRecorder(state, Recorder(state, config()), files, notices.append)
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (10, limits[1]))
+    try:
+        await recording.poll(START)
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+
+    (notice,) = notices
+    assert "File too large" in notice and "disk" not in notice.replace(str(tmp_path), "")

@@ -64,7 +64,7 @@ def run(arguments: argparse.Namespace, suite: Suite = CLUSTER) -> int:
     if arguments.baseline is not None:
         _check_baseline(arguments.baseline)  # Fail now, not after half an hour of measuring.
     try:
-        measured = measure(suite, names, arguments.command)
+        measured = measure(suite, names, arguments.command, arguments.baseline)
     except (RuntimeError, OSError, ClusterError, StressFailed) as error:
         if isinstance(error, OSError) and error.filename:
             raise  # A bad file name from the user is a usage error.
@@ -119,8 +119,8 @@ def _profile(suite: Suite, name: str, directory: Path) -> int:
 
     The profile is of a separate run, because sampling would slow the measured run down.
     """
-    recording = directory / f"{name}.kvtop"
-    flamegraph = unused_path(directory / name, ".svg")
+    recording = unused_path(directory / name, ".kvtop")
+    flamegraph = unused_path(recording.with_suffix(""), ".svg")
     kvtop = module_command("kvtop")
     # Doubles the number of rounds until they take a second.
     calibration = ("--worker", "--calibrate-loops", "--warmups=0", "--min-time=1")

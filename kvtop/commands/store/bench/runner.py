@@ -18,6 +18,7 @@ from pathlib import Path
 import pyperf  # type: ignore[import-untyped]
 
 from kvtop import __version__
+from kvtop.cli.file_guard import Output, check_outputs
 from kvtop.commands.store.bench.benchmark import Suite
 from kvtop.linux.output_files import open_own_file, write_file, write_new_file
 from kvtop.util.formatting import plural
@@ -25,13 +26,13 @@ from kvtop.util.process import die_with_parent
 
 
 def measure(
-    suite: Suite, names: Sequence[str], pyperf_options: Sequence[str]
+    suite: Suite, names: Sequence[str], pyperf_options: Sequence[str], baseline: Path | None
 ) -> pyperf.BenchmarkSuite | None:
     """Run the named benchmarks, and return their results.
 
     pyperf also calls this in each of its worker processes. There it measures one benchmark, sends
-    the result to the parent, and returns None. Raises RuntimeError if a worker fails, and
-    SystemExit for an invalid option.
+    the result to the parent, and returns None. Raises RuntimeError if a worker fails, UsageError
+    if a result would overwrite ``baseline``, and SystemExit for an invalid option.
     """
     _, *program_args = suite.command
     runner = pyperf.Runner(
@@ -46,6 +47,9 @@ def measure(
         # Turn SIGTERM into an exception, so that files and clusters are cleaned up.
         signal.signal(signal.SIGTERM, signal.default_int_handler)
         die_with_parent(os.getppid(), signal.SIGTERM)
+    paths = {"-o": runner.args.output, "--append": runner.args.append}
+    outputs = [Output(option, Path(path)) for option, path in paths.items() if path]
+    check_outputs(outputs, [baseline] if baseline else [])
     with _redirected(runner.args, "output"), _redirected(runner.args, "append"):
         results = []
         for number, name in enumerate(names, 1):
@@ -86,5 +90,14 @@ def _redirected(arguments: argparse.Namespace, option: str) -> Iterator[None]:
         try:
             yield
         finally:
-            if copy.exists():
+            if _is_complete_result(copy):
                 write_file(path, copy.read_bytes())
+
+
+def _is_complete_result(path: Path) -> bool:
+    """Return whether pyperf has written all of a result, which a full disk can prevent."""
+    try:
+        pyperf.BenchmarkSuite.load(str(path))
+    except (OSError, EOFError, ValueError):
+        return False
+    return True
