@@ -56,6 +56,18 @@ def imitate(counters: Counters, directory: Path, monkeypatch: pytest.MonkeyPatch
     monkeypatch.setenv("LD_PRELOAD", str(library))
 
 
+def list_topdown(directory: Path) -> Path:
+    """List Intel's top-down events in the /sys that `imitate` made, and return their directory."""
+    pmu = directory / "sys" / _PMUS / "cpu"
+    if not pmu.exists():
+        _add_pmu(pmu, _CPU_CORE_TYPE)
+    (pmu / "type").write_text("0\n")  # PERF_TYPE_HARDWARE, whose events are imitated.
+    parts = "retiring", "bad-spec", "fe-bound", "be-bound"
+    for number, name in enumerate(("slots", *(f"topdown-{part}" for part in parts)), 1):
+        (pmu / "events" / name).write_text(f"event={number}\n")
+    return pmu / "events"
+
+
 def _add_pmu(path: Path, pmu_type: int, cpu: int | None = None) -> None:
     (path / "events").mkdir(parents=True)
     (path / "format").mkdir()

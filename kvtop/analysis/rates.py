@@ -18,36 +18,14 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from itertools import takewhile
 from math import inf
 
-from msgspec import Struct
-
 from kvtop.analysis.time_series import has_children, shown_labels
 from kvtop.model.events import TASK_CLOCK, MachineActivity, ProcessActivity
-from kvtop.model.events.perf_names import KERNEL_EVENTS
+from kvtop.model.events.perf_names import KERNEL_EVENTS, Ratio
 from kvtop.model.profile.series import Cumulative
 from kvtop.model.state.run_state import RunState
 
 Labels = Collection[str] | None
 _MS_PER_SECOND = 1000
-
-
-class Ratio(Struct, frozen=True):
-    """A metric that is one event's count divided by another's."""
-
-    numerator: str
-    denominator: str
-    is_share: bool = True
-
-
-RATIOS = {
-    "IPC": Ratio("instructions", "cycles", is_share=False),
-    "cache-miss rate": Ratio("cache-misses", "cache-references"),
-    "branch-miss rate": Ratio("branch-misses", "branches"),
-    # Intel's top-down method, level 1: what became of the pipeline slots.
-    "retiring": Ratio("topdown-retiring", "slots"),
-    "bad speculation": Ratio("topdown-bad-spec", "slots"),
-    "frontend bound": Ratio("topdown-fe-bound", "slots"),
-    "backend bound": Ratio("topdown-be-bound", "slots"),
-}
 
 
 def estimate_mark(event: str) -> str:

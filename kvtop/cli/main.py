@@ -37,7 +37,7 @@ class Subcommand(Struct, frozen=True):
 
     The module defines ``add_arguments(parser)`` and ``run(arguments) -> exit code``. If it also
     defines ``TAKES_COMMAND``, everything after ``--`` is passed as ``arguments.command``. With
-    ``TAKES_TARGET``, it takes a running program as its target. record, stat and top have no
+    ``TAKES_TARGET``, it takes a running program as its target. record and top have no
     ``run``: `targets.from_perf_command` translates them into options of ``kvtop``.
     """
 
@@ -54,7 +54,7 @@ class Subcommand(Struct, frozen=True):
 
 COMMANDS = {
     "record": Subcommand("record", "save a run to a file"),
-    "stat": Subcommand("stat", "count a command's events, like perf stat"),
+    "stat": Subcommand("stat.command", "count a command's events, like perf stat"),
     "top": Subcommand("top", "show the machine or a process live, like perf top"),
     "dump": Subcommand("dump.command", "print every thread's stack", needs=resources.PROFILING),
     "watch": Subcommand(
@@ -301,10 +301,8 @@ def _run_on_target(argv: Sequence[str], perf_command: str | None = None) -> int:
 def _profile(arguments: argparse.Namespace, perf_command: str | None) -> int:
     unused = options_missing_from(command_parser(perf_command)) if perf_command else []
     config = load(arguments, unused=unused)
-    if perf_command and config.once:  # As in perf, record and stat have no default time limit.
+    if perf_command and config.once:  # As in perf, record has no default time limit.
         config = replace(config, duration=config.duration or inf)
-    if perf_command == "stat":
-        config = replace(config, event=None, counted=config.event or "")
     apply_global_options(config)
     config = targets.require_services(config, arguments, COMMANDS)
     with nullcontext() if config.headless else _opening_dashboard():
@@ -326,6 +324,7 @@ def _run_command(name: str, argv: Sequence[str]) -> int:
             arguments.command = command
         else:
             arguments = command_parser(name).parse_args(argv)
+            arguments.prog, arguments.options = f"kvtop {name}", argv  # As in parse_with_target.
         resources.require_working_directory()
         return int(module.run(arguments))
 

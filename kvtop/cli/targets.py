@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from kvtop.model.events import Service
     from kvtop.targets.lookup import UnclearService
 
-PERF_COMMANDS = ("record", "stat", "top")
+PERF_COMMANDS = ("record", "top")
 DEFAULT_RECORDING = "perf.kvtop"
 _NAMING_OPTIONS = "--function", "--route"
 _FILE_OPTIONS_WITH_VALUE = (
@@ -191,10 +191,10 @@ def reject_live_options(live: ArgumentParser, of_file: ArgumentParser, argv: Seq
 
 
 def from_perf_command(parser: ArgumentParser, name: str, argv: Sequence[str]) -> list[str]:
-    """Translate ``kvtop record``, ``stat`` or ``top`` into the options of plain ``kvtop``.
+    """Translate ``kvtop record`` or ``top`` into the options of plain ``kvtop``.
 
-    As in perf, the first operand of record and stat is a program, and without a target, the whole
-    machine is profiled.
+    As in perf, the first operand of record is a program, and without a target, the whole machine is
+    profiled.
     """
     index = next(_operands(parser, argv), None)
     options, command = split_command(argv)

@@ -10,10 +10,8 @@ time(1): it inherits kvtop's descriptors, and is part of the same job of the ter
 from __future__ import annotations
 
 import asyncio
-import errno
 import os
 import re
-import shutil
 import signal
 import subprocess
 import sys
@@ -24,7 +22,7 @@ from collections.abc import Sequence
 from contextlib import AsyncExitStack, suppress
 from math import inf
 from pathlib import Path
-from resource import RLIMIT_NOFILE, setrlimit, struct_rusage
+from resource import struct_rusage
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -42,12 +40,17 @@ from kvtop.model.events import CommandExit, CounterReading, Emit, LogLine, Role,
 from kvtop.symbols.gopclntab import is_go_program
 from kvtop.symbols.jit_detection import is_runtime
 from kvtop.targets.attach import AttachError, program_names
+from kvtop.targets.launching import (
+    exec_error,
+    find_program,
+    original_lc_ctype,
+    restore_inherited_state,
+)
 from kvtop.util import redact
 from kvtop.util.async_tasks import set_within
 from kvtop.util.process import signal_name
-from kvtop.util.resources import OPEN_FILE_LIMITS_AT_START, raise_if_shortage
+from kvtop.util.resources import raise_if_shortage
 from kvtop.util.sanitize import DEFAULT_LIMIT, safe_text
-from kvtop.util.signals import IGNORED_AT_START
 
 _GRACE_SECONDS = 3.0
 _STDERR = 2
@@ -132,7 +135,7 @@ class Command:
         self.ended = asyncio.Event()
         self.returncode: int | None = None
         self.pid = 0
-        self._program = _find_program(argv[0])
+        self._program = find_program(argv[0])
         self._stopped = False
         self._has_exec_failed = False
         self._foreground = foreground
@@ -253,7 +256,7 @@ class Command:
         # Only the terminal's foreground process group may read from it, and gets Ctrl-C and Ctrl-Z.
         shares_job = self._foreground and has_controlling_terminal()
         return subprocess.Popen(
-            [*launcher, _original_lc_ctype(), self._program, *self.argv],
+            [*launcher, original_lc_ctype(), self._program, *self.argv],
             stdin=None if self._foreground else subprocess.DEVNULL,
             stdout=stdout,
             stderr=stderr,
@@ -307,13 +310,7 @@ class Command:
         if not failure:
             return
         self._has_exec_failed = True
-        number = int(failure)
-        reason = os.strerror(number)
-        if number == errno.ENOEXEC:
-            reason = "it is neither a program nor a script with a #! line"
-        elif number == errno.ENOENT:  # The file itself has been found.
-            reason = "its interpreter does not exist; check its #! line, or its dynamic loader"
-        raise AttachError(f"cannot start {safe_text(self.argv[0], 80)}: {reason}")
+        raise exec_error(self.argv[0], int(failure))
 
     def within_run(self, reading: CounterReading) -> CounterReading | None:
         """Clip a counter reading's interval to the time between the program's exec and its exit.
@@ -452,22 +449,6 @@ class Command:
         await set_within(self.ended, _GRACE_SECONDS)
 
 
-def _original_lc_ctype() -> str:
-    """Return LC_CTYPE as it was before Python could change it, or "" if it was not set.
-
-    The value changes what tools such as ``wc -m`` print.
-    """
-    try:
-        entries = Path("/proc/self/environ").read_bytes().split(b"\0")
-    except OSError:
-        return os.environ.get("LC_CTYPE", "")
-    for entry in entries:
-        name, _, value = entry.partition(b"=")
-        if name == b"LC_CTYPE":
-            return os.fsdecode(value)
-    return ""
-
-
 def _inherited_descriptors() -> list[int]:
     """Return the descriptors above 2 that kvtop was given, as by ``<(...)`` or make's jobserver."""
     inherited = []
@@ -487,11 +468,7 @@ def _close(*fds: int) -> None:
 
 def _prepare_launcher() -> None:
     restore_priority()
-    with suppress(ValueError):  # The hard limit has been lowered since kvtop started.
-        setrlimit(RLIMIT_NOFILE, OPEN_FILE_LIMITS_AT_START)
-    # kvtop or Textual may have installed handlers for some of these, such as SIGCHLD.
-    for number in IGNORED_AT_START:
-        signal.signal(number, signal.SIG_IGN)
+    restore_inherited_state()
 
 
 def _drain(fd: int) -> bytes | None:
@@ -504,21 +481,6 @@ def _drain(fd: int) -> bytes | None:
         if not parts:
             return None
     return b"".join(parts)
-
-
-def _find_program(name: str) -> str:
-    path = shutil.which(name)
-    if path is not None:
-        return path
-    shown = safe_text(name, 80) or "''"
-    file = Path(name)
-    if "/" not in name:
-        raise AttachError(f"cannot start {shown}: there is no such command in PATH")
-    if not file.exists():
-        raise AttachError(f"cannot start {shown}: there is no such file")
-    if file.is_dir():
-        raise AttachError(f"cannot start {shown}: it is a directory")
-    raise AttachError(f"cannot start {shown}: it is not executable; see chmod +x")
 
 
 def _is_python(program: str) -> bool:

@@ -7,13 +7,15 @@ output against them, and they are installed as the documentation of every key.
 from __future__ import annotations
 
 from math import isfinite
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 
 from kvtop import __version__
-from kvtop.analysis.functions.app_frames import AppFunction
-from kvtop.diagnosis.model import Finding, OutlineRow
+
+if TYPE_CHECKING:
+    from kvtop.analysis.functions.app_frames import AppFunction
+    from kvtop.diagnosis.model import Finding, OutlineRow
 
 
 class Schema(Struct, frozen=True):
@@ -41,6 +43,8 @@ DIFF = Schema("diff", 6)
 """The output of ``kvtop diff --format json``."""
 DUMP = Schema("dump", 1)
 """The output of ``kvtop dump --json``."""
+STAT = Schema("stat", 1)
+"""The output of ``kvtop stat --json``."""
 
 
 def finding_keys(finding: Finding) -> dict[str, Any]:

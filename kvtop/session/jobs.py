@@ -9,8 +9,8 @@ from collections.abc import Callable, Sequence
 from itertools import chain, repeat
 from typing import Generic, Protocol, TypeVar
 
-from kvtop.collectors.perf.events import check_counting, check_sampling, split_events
-from kvtop.collectors.perf.stat import default_events, with_sampled
+from kvtop.collectors.perf.events import check_sampling, default_events, split_events
+from kvtop.collectors.perf.stat import with_sampled
 from kvtop.config.settings import Config, UsageError
 from kvtop.linux.permissions import call_graph_options
 from kvtop.model.events import CollectorStatus, Emit, Health, LogLine, Marker, MarkerKind, Target
@@ -96,8 +96,6 @@ async def keep_running(collector: Collector, emit: Emit) -> None:
 
 async def check_options(config: Config) -> None:
     """Raise UsageError if perf cannot use the chosen events, or LBR call graphs."""
-    if config.counted and (problem := await check_counting(config.counted)):
-        raise UsageError(problem)
     if sampled_event(config) and (problem := await sampling_problem(config.event, config)):
         raise UsageError(problem)
 
@@ -120,9 +118,9 @@ async def sampling_problem(event: str | None, config: Config) -> str:
     return await check_sampling(event, options)
 
 
-def counted_events(event: str | None) -> tuple[str, ...]:
+def counted_events(event: str | None, has_topdown: bool = False) -> tuple[str, ...]:
     """Return the events for perf stat: the defaults, plus those that the user has chosen."""
-    return with_sampled(default_events(), split_events(event or ""))
+    return with_sampled(default_events(has_topdown), split_events(event or ""))
 
 
 def startup_of_pollers(config: Config, startup: StartupPhase) -> StartupPhase:

@@ -47,14 +47,14 @@ def test_each_line_of_commands_in_the_help_begins_with_a_command() -> None:
     assert [line.split()[0] for line in lines if line[:1] == " "] == list(COMMANDS)
 
 
-@pytest.mark.parametrize("name", PERF_COMMANDS)
+@pytest.mark.parametrize("name", [*PERF_COMMANDS, "stat"])
 def test_a_command_of_perf_has_its_own_help(name: str, capfd: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         main(["help", name])
     assert capfd.readouterr().out.startswith(f"usage: kvtop {name} ")
 
 
-@pytest.mark.parametrize(("name", "exit_code"), [("stat", 0), ("record", 0), ("top", 2)])
+@pytest.mark.parametrize(("name", "exit_code"), [("record", 0), ("top", 2)])
 def test_a_bad_theme_stops_only_a_command_that_draws(
     name: str, exit_code: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import re
 import signal
 import subprocess
 import sys
@@ -34,13 +33,13 @@ def make_session(*argv: str) -> tuple[FakeSession, Config]:
 
 
 @pytest.mark.parametrize(("options", "seconds"), [((), inf), (("--duration", "3"), 3)])
-def test_stat_is_once_without_a_default_time_limit(
-    options: tuple[str, ...], seconds: float, monkeypatch: pytest.MonkeyPatch
+def test_record_is_once_without_a_default_time_limit(
+    options: tuple[str, ...], seconds: float, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     started: list[Config] = []
     monkeypatch.setattr("kvtop.cli.start.run", lambda settings: started.append(settings) or 0)
 
-    assert main(["stat", "-p", "1", *options]) == 0
+    assert main(["record", "-o", str(tmp_path / "a.kvtop"), "-p", "1", *options]) == 0
 
     assert [(settings.once, settings.duration) for settings in started] == [(True, seconds)]
 
@@ -185,23 +184,3 @@ def test_a_signal_leaves_a_complete_recording(number: signal.Signals, tmp_path: 
     recording = Recording.open(file)
     assert list(recording.events())
     assert not recording.warning
-
-
-@pytest.mark.live
-@needs_perf
-def test_stat_prints_the_totals_of_its_events_even_if_one_is_not_supported() -> None:
-    touch_pages = "bytearray(b'x') * 100_000_000"
-
-    result = kvtop("stat", "-e", "cycles,minor-faults", sys.executable, "-c", touch_pages)
-
-    assert result.returncode == 0
-    totals = {name: total for total, name in re.findall(r"^ *(\S.*?)  (\S+)$", result.stderr, re.M)}
-    assert re.fullmatch(r"[\d.]+ m?s", totals["task-clock"])
-    assert int(totals["minor-faults"].replace(",", "")) > 100
-    assert "cycles" in totals or re.search("not supported: .*cycles", result.stderr)
-
-
-@pytest.mark.live
-@needs_perf
-def test_stat_rejects_an_unknown_event() -> None:
-    assert "did you mean page-faults?" in kvtop("stat", "-e", "page-fautls", "true").stderr

@@ -230,7 +230,6 @@ def test_once_prints_the_report_of_a_file(capfd: pytest.CaptureFixture[str]) -> 
     [
         ("record -g ls -l", "--once -o perf.kvtop -g -- ls -l"),
         ("record -o a.kvtop -p 7 -- sleep 30", "--once -o a.kvtop -p 7 --duration 30"),
-        ("stat ./prog", "--once -- ./prog"),
         ("top", "-a"),
         ("top -p 7", "-p 7"),
     ],

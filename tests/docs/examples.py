@@ -100,6 +100,7 @@ HELP_EXAMPLES = {
     "kvtop record -F 99 -g ./app": Expected(r"(?s)app took.*recorded .* in .*perf\.kvtop"),
     "kvtop record -p 4211 -- sleep 30": Expected(r"(?s)my-server.*recorded .* in .*perf\.kvtop"),
     "kvtop stat ./app": Expected(_COUNTERS),
+    "kvtop stat -r 3 ./app": Expected(r"(?s)\(3 runs\).*task-clock.*\+-"),
     "kvtop stat -e cycles,cache-misses ./app": Expected(
         r"(?s)(?=.*task-clock)(?=.*cycles).*cache-misses"
     ),

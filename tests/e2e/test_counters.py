@@ -10,9 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from kvtop.collectors.perf.errors import probe
 from kvtop.collectors.perf.stat import ALL_TARGETS, PerfStat
 from kvtop.model.events import CounterReading, Event, Role, Target
-from kvtop.report.schemas import REPORT
+from kvtop.report.schemas import REPORT, STAT
 from tests.collectors.helpers import (
     SPIN,
     compiled,
@@ -23,7 +24,7 @@ from tests.collectors.helpers import (
     sampled_name,
     until,
 )
-from tests.counters import Counters, imitate, needs_imitated_counters
+from tests.counters import Counters, imitate, list_topdown, needs_imitated_counters
 from tests.e2e.reports import Report, reports_until
 from tests.environment import needs_perf
 from tests.schemas import parse_valid
@@ -128,6 +129,19 @@ def test_the_guides_events_are_accepted_without_counters(counters: Counters) -> 
     assert kvtop("stat", "-e", "cycles,cache-misses,branch-misses", "--", "true").returncode == 0
 
 
+@pytest.mark.parametrize(
+    ("counters", "has_topdown"),
+    [(Counters.NONE, False), (Counters.ORDINARY, True)],
+    indirect=["counters"],
+)
+async def test_the_listed_topdown_events_are_used_only_if_they_can_be_counted(
+    counters: Counters, has_topdown: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvtop.collectors.perf.errors._TOPDOWN_IN_SYSFS", list_topdown(tmp_path))
+
+    assert (await probe()).has_topdown is has_topdown
+
+
 @pytest.fixture
 def sixteen_cpus(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "sitecustomize.py").write_text("import os\nos.cpu_count = lambda: 16\n")
@@ -190,7 +204,7 @@ async def test_many_workers_share_one_perf_stat(counters: Counters) -> None:
 
 @pytest.mark.parametrize("counters", [Counters.ORDINARY, Counters.HYBRID], indirect=True)
 def test_stat_counts_each_event_once(counters: Counters, program: Path) -> None:
-    report = report_of("stat", "--json", "--full", "--", program, "2")
+    report = parse_valid(STAT, kvtop("stat", "--json", "--", program, "2").stdout)
 
     totals = {total["event"]: total["value"] for total in report["totals"]}
     nanoseconds = pytest.approx(totals["task-clock"] * 1e6, rel=0.05)
@@ -203,7 +217,7 @@ def test_stat_counts_each_event_once(counters: Counters, program: Path) -> None:
 def test_stat_without_counters_has_only_the_software_events(
     counters: Counters, program: Path
 ) -> None:
-    report = report_of("stat", "--json", "--full", "--", program, "1")
+    report = parse_valid(STAT, kvtop("stat", "--json", "--", program, "1").stdout)
 
     events = {total["event"] for total in report["totals"]}
     assert "task-clock" in events and events.isdisjoint(HARDWARE_EVENTS)

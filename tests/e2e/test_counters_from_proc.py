@@ -45,8 +45,9 @@ def test_the_counters_come_from_proc_without_perf(target: str) -> None:
         reports_until(lambda reports: counted(reports[-1]) >= SOFTWARE_EVENTS, *argv[target])
 
 
-def test_stat_has_the_context_switches_of_the_resource_usage() -> None:
-    result = kvtop("stat", "--json", "--full", "--", sys.executable, "-c", BRIEF_THREADS)
+@pytest.mark.parametrize("command", ["stat", "--once"])
+def test_a_command_has_the_context_switches_of_its_resource_usage(command: str) -> None:
+    result = kvtop(command, "--json", "--full", "--", sys.executable, "-c", BRIEF_THREADS)
 
     (own_count,) = re.findall(r"own count: (\d+)", result.stderr)
     totals = json.loads(result.stdout)["totals"]

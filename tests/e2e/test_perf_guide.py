@@ -127,6 +127,8 @@ def diagnose_the_stress_test(shell: Shell) -> None:
     shell.run("kvtop --once -e page-faults -g -- simple_stress_test")
     report = shell.run("kvtop stat -e cycles,cache-misses,branch-misses simple_stress_test")
     assert re.search(r"\d m?s  task-clock", report)
+    assert all(event in report for event in ("cycles", "cache-misses", "branch-misses"))
+    report = shell.run("kvtop --once -- simple_stress_test")
     assert re.search("fill_random_list|multiply_random_numbers", report)
     assert "mostly idle" not in report
 

@@ -9,7 +9,7 @@ from argparse import ArgumentParser
 import pytest
 
 from kvtop.collectors.perf.command import Sampling
-from kvtop.collectors.perf.stat import EVENTS
+from kvtop.collectors.perf.events import EVENTS
 from kvtop.config import settings
 from kvtop.model.events import Health, PipelineStats
 from kvtop.session.jobs import counted_events

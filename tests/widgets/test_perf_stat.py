@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.perf.stat import EVENTS
+from kvtop.collectors.perf.events import EVENTS
 from kvtop.model.events import (
     CommandExit,
     CounterReading,
@@ -58,6 +58,7 @@ async def rows(state: RunState, directory: Path, scope: Scope | None = None) -> 
     ("counts", "ratio"),
     [
         ({"cycles": 400, "instructions": 600}, "IPC 1.50"),
+        ({"cycles:u": 400, "instructions:u": 600}, "IPC:u 1.50"),
         ({"cache-references": 400, "cache-misses": 100}, "cache-miss rate 25.0%"),
         ({"slots": 1000, "topdown-be-bound": 450}, "backend bound 45.0%"),
     ],

@@ -14,6 +14,7 @@ from functools import partial
 from itertools import pairwise
 
 from kvtop.collectors.perf.errors import (
+    TOPDOWN_GROUP,
     count_once,
     explain,
     lacks_libtraceevent,
@@ -21,14 +22,26 @@ from kvtop.collectors.perf.errors import (
     unknown_event,
 )
 from kvtop.linux.subprocesses import output_of
+from kvtop.model.events.perf_names import EVENT_MODIFIERS
 from kvtop.util.sanitize import safe_text
 
+EVENTS = (
+    *("task-clock", "context-switches", "cpu-migrations", "page-faults"),
+    *("cycles", "instructions", "cache-references", "cache-misses", "branches", "branch-misses"),
+)
+"""The events that are counted by default on every machine."""
 NO_LBR = (
     "--call-graph lbr needs the branch records of an Intel processor, which this machine does not "
     "have: use --call-graph fp or dwarf."
 )
 _EVENT_CATEGORIES = ("hw", "sw", "cache", "tracepoint", "pmu")
 _TIMEOUT = 20.0
+_GROUP = re.compile(r"\{(.*)\}(:\w+)?")
+
+
+def default_events(has_topdown: bool) -> tuple[str, ...]:
+    """Return `EVENTS`, and the top-down group if perf can count it."""
+    return (*EVENTS, TOPDOWN_GROUP) if has_topdown else EVENTS
 
 
 def split_events(spec: str) -> list[str]:
@@ -49,9 +62,25 @@ def single_events(spec: str) -> list[str]:
     """Return the individual events in a perf event list, with groups like ``{b,c}`` expanded."""
     events = []
     for part in split_events(spec):
-        group = re.fullmatch(r"\{(.*)\}(:\w+)?", part)
+        group = _GROUP.fullmatch(with_restricted_members(part))
         events += split_events(group[1]) if group else [part]
     return events
+
+
+def with_restricted_members(event: str) -> str:
+    """Repeat a group's restriction on its members: ``{a,b}:u`` becomes ``{a:u,b:u}:u``.
+
+    Otherwise perf prints the members' names without the restriction. Other events are unchanged.
+    """
+    group = _GROUP.fullmatch(event)
+    if not group or not (letters := "".join(re.findall("[ukhGI]", group[2] or ""))):
+        return event
+    members = []
+    for member in split_events(group[1]):
+        own = EVENT_MODIFIERS.search(member) or re.search(r"/([a-zA-Z]*)$", member)
+        missing = "".join(letter for letter in letters if not own or letter not in own[1])
+        members.append(f"{member}{missing}" if own else f"{member}:{missing}")
+    return f"{{{','.join(members)}}}{group[2]}"
 
 
 async def check_sampling(event: str | None, options: tuple[str, ...] = ()) -> str:

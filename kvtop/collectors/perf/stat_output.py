@@ -13,8 +13,9 @@ from math import inf
 from msgspec import Struct
 
 from kvtop.collectors.perf.errors import NO_EVENT
+from kvtop.linux.procfs import EVERY_PID
 from kvtop.model.events import CounterReading, parse_event
-from kvtop.model.events.perf_names import KERNEL_EVENTS
+from kvtop.model.events.perf_names import KERNEL_EVENTS, counter_name
 from kvtop.util.sanitize import safe_text
 
 SEPARATOR = ";"
@@ -45,6 +46,12 @@ class StatLine(Struct, frozen=True):
     """The core type's PMU on a hybrid CPU, or '' if the line covers all cores."""
 
 
+def stat_command(events: Iterable[str], pids: Sequence[int]) -> list[str]:
+    """Return the ``perf stat`` command that prints CSV on its standard output."""
+    target = ["-a"] if EVERY_PID in pids else ["-p", ",".join(map(str, pids))]
+    return ["perf", "stat", "-x", SEPARATOR, "--log-fd", "1", "-e", ",".join(events), *target]
+
+
 def parse_line(line: str) -> StatLine | None:
     """Parse a line such as ``0.5006;475.50;msec;task-clock;475499204;100.00``, or return None."""
     parts = line.strip().split(SEPARATOR)
@@ -68,7 +75,7 @@ def parse_line(line: str) -> StatLine | None:
         value, supported = None, False
     return StatLine(
         float(parts[0]),
-        safe_text(event.base, 80),
+        safe_text(counter_name(name), 80),
         value,
         safe_text(unit, 20),
         supported,
@@ -153,6 +160,13 @@ class StatParser:
             any(line.supported for line in lines),
             running,
         )
+
+
+def parse_totals(output: bytes, is_system_wide: bool) -> list[CounterReading]:
+    """Parse the whole output of a ``perf stat`` without ``-I``, whose lines have no time."""
+    parser = StatParser("", is_system_wide)
+    lines = (f"1.0{SEPARATOR}".encode() + line for line in output.splitlines(keepends=True))
+    return [*parser.feed(b"".join(lines), 0.0), *parser.end_interval()]
 
 
 def _total_of_cpus(kinds: Sequence[StatLine]) -> tuple[float, float]:

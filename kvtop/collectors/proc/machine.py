@@ -72,7 +72,9 @@ def _top_program(usage: dict[str, dict[int, float]], elapsed: float) -> TopProgr
     return TopProgram(name, total / elapsed)
 
 
-class _CpuTicks(NamedTuple):
+class CpuTicks(NamedTuple):
+    """The CPU times of all CPUs in clock ticks, and the counts of forks and context switches."""
+
     total: int = 0
     busy: int = 0
     steal: int = 0
@@ -92,7 +94,7 @@ class MachineMonitor:
 
     def __init__(self) -> None:
         self._has_swap = proc_bytes("swaps").count(b"\n") > 1  # The first line is a header.
-        self._ticks = _read_cpu_ticks()
+        self._ticks = read_cpu_ticks()
         self._swap_ins = self._read_swap_ins()
         self._segments = _TcpSegments()
         self._network_pid = 0
@@ -111,9 +113,9 @@ class MachineMonitor:
         ``target_pids`` is given and the CPUs are saturated, the result also names the busiest
         program other than the targets and kvtop.
         """
-        previous_ticks, self._ticks = self._ticks, _read_cpu_ticks()
+        previous_ticks, self._ticks = self._ticks, read_cpu_ticks()
         previous_swap_ins, self._swap_ins = self._swap_ins, self._read_swap_ins()
-        added = _CpuTicks(*map(sub, self._ticks, previous_ticks))
+        added = CpuTicks(*map(sub, self._ticks, previous_ticks))
         if added.total <= 0:
             return None
         cpus = os.cpu_count() or 1
@@ -159,14 +161,15 @@ class MachineMonitor:
         )
 
 
-def _read_cpu_ticks() -> _CpuTicks:
+def read_cpu_ticks() -> CpuTicks:
+    """Return the machine's totals since it booted."""
     stat = proc_bytes("stat")
     values = stat.partition(b"\n")[0].split()[1:]
     if len(values) < len(_CPU_COLUMNS):
-        return _CpuTicks()
+        return CpuTicks()
     ticks = dict(zip(_CPU_COLUMNS, map(int, values), strict=False))
     total = sum(ticks.values())
-    return _CpuTicks(
+    return CpuTicks(
         total,
         busy=total - ticks["idle"] - ticks["iowait"],
         steal=ticks["steal"],

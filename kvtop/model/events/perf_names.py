@@ -19,6 +19,9 @@ EVENT_MODIFIERS = re.compile(r":([ukhHGIpPSDWeb]+)$")
 KERNEL_EVENTS = frozenset(("context-switches", "cpu-migrations"))
 """The events that happen only in the kernel. A count that is restricted to user space is 0."""
 
+_CLOCKS = "task-clock", "cpu-clock"
+_OTHER_RESTRICTIONS = "hGI"
+"""The modifiers that count only in the hypervisor, only in guests, or only while not idle."""
 _WITH_TERMS = re.compile(r"([\w.-]+)/([^/]+)/:?([a-zA-Z]*)")
 """Matches ``PMU/terms/modifiers`` and ``event/terms/modifiers``."""
 _CORE_PMU = re.compile(r"cpu|cpu_(?:core|atom|lowpower)|armv\d_\w+|apple_\w+_pmu")
@@ -57,11 +60,58 @@ class PerfEvent(Struct, frozen=True):
         return self.base + self.scope
 
 
+class Ratio(Struct, frozen=True):
+    """A metric that is one event's count divided by another's."""
+
+    numerator: str
+    denominator: str
+    is_share: bool = True
+
+
+_WHOLE_RATIOS = {
+    "IPC": Ratio("instructions", "cycles", is_share=False),
+    "cache-miss rate": Ratio("cache-misses", "cache-references"),
+    "branch-miss rate": Ratio("branch-misses", "branches"),
+    # Intel's top-down method, level 1: what became of the pipeline slots.
+    "retiring": Ratio("topdown-retiring", "slots"),
+    "bad speculation": Ratio("topdown-bad-spec", "slots"),
+    "frontend bound": Ratio("topdown-fe-bound", "slots"),
+    "backend bound": Ratio("topdown-be-bound", "slots"),
+}
+RATIOS = {
+    name + scope: Ratio(ratio.numerator + scope, ratio.denominator + scope, ratio.is_share)
+    for scope in ("", ":u", ":k")
+    for name, ratio in _WHOLE_RATIOS.items()
+}
+"""The ratios by name, such as ``IPC``, or ``IPC:u`` for the counts in user space."""
+
+
 def parse_event(spelling: str) -> PerfEvent:
     """Split a perf event's name into its base name, scope and core PMU.
 
     Names of the form ``cpu/event=0x3c/u``, and events of non-core PMUs, are not split.
     """
+    base, modifiers, core_pmu = _split_event(spelling)
+    levels = {"u", "k"}.intersection(modifiers)
+    return PerfEvent(base, f":{levels.pop()}" if len(levels) == 1 else "", core_pmu)
+
+
+def counter_name(spelling: str) -> str:
+    """Return the name under which kvtop keeps and shows an event's counts.
+
+    It has the modifiers that restrict the count, as in ``page-faults:u``. The clocks have none,
+    because they count all CPU time in any case.
+    """
+    event = parse_event(spelling)
+    if event.base in _CLOCKS:
+        return event.base
+    _, modifiers, _ = _split_event(spelling)
+    others = "".join(letter for letter in _OTHER_RESTRICTIONS if letter in modifiers)
+    return f"{event.base}{event.scope or ':'}{others}" if others else event.name
+
+
+def _split_event(spelling: str) -> tuple[str, str, str]:
+    """Return an event's canonical base name, its modifiers and its core PMU."""
     base, modifiers = _split_modifiers(spelling)
     core_pmu = ""
     if match := _WITH_TERMS.fullmatch(spelling):
@@ -71,9 +121,7 @@ def parse_event(spelling: str) -> PerfEvent:
             base, modifiers = front, match[3]
         elif _CORE_PMU.fullmatch(front) and "=" not in terms[0]:
             base, modifiers, core_pmu = ",".join(terms), inner_modifiers + match[3], front
-    levels = {"u", "k"}.intersection(modifiers)
-    scope = f":{levels.pop()}" if len(levels) == 1 else ""
-    return PerfEvent(_ALIASES.get(base.lower(), base), scope, core_pmu)
+    return _ALIASES.get(base.lower(), base), modifiers, core_pmu
 
 
 def event_name(spelling: str) -> str:

@@ -96,7 +96,8 @@ def _idle_reason(state: RunState) -> str:
     stats, since = state.pipeline, state.sampled_spans.first
     if stats is None or since is None:
         return ""
-    event = parse_event((stats.events or (stats.event,))[0]).base
+    sampled = parse_event((stats.events or (stats.event,))[0])
+    event = sampled.name if sampled.name in state.counters.events else sampled.base
     counter = TASK_CLOCK if is_cpu_time(event) else event
     if counter not in state.counters.events:
         return ""

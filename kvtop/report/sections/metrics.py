@@ -7,11 +7,12 @@ from math import inf
 
 from kvtop.analysis import time_series
 from kvtop.analysis.load import load_of_run
-from kvtop.analysis.rates import RATIOS, cpu_cores, event_rate, event_ratio, own_cpu_cores
+from kvtop.analysis.rates import cpu_cores, event_rate, event_ratio, own_cpu_cores
 from kvtop.analysis.requests.routes import Route, served_traffic
 from kvtop.analysis.run_metrics import ClientLoad, client_totals, fdatasync_p99
 from kvtop.formats.model import measures_cpu_time
 from kvtop.model.events import Role
+from kvtop.model.events.perf_names import RATIOS, parse_event
 from kvtop.model.profile.scope import is_clock_event
 from kvtop.model.profile.units import SAMPLES_UNIT
 from kvtop.model.state.run_state import RunState
@@ -289,8 +290,8 @@ def _counters(recorded: RecordedRun) -> list[Block]:
     labels = [label for label in counted if label in servers] or counted
 
     blocks: list[Block] = []
-    for event in _CHARTED_EVENTS:
-        if event in events:
+    for event in events:
+        if parse_event(event).base in _CHARTED_EVENTS:
             lines = [
                 _line(recorded, label, series.since(-inf))
                 for label in labels
@@ -304,9 +305,10 @@ def _counter_table(state: RunState, events: Sequence[str], labels: Sequence[str]
     shown = labels[:_MAX_SERIES]
     columns = code_columns("Counter") + number_columns(*shown)
     rows = [[event, *(number(_rate(state, [label], event)) for label in shown)] for event in events]
-    if "cycles" in events and "instructions" in events:
-        ratios = (event_ratio(state, RATIOS["IPC"], labels=[label]) for label in shown)
-        rows.append(["instructions per cycle", *map(number, ratios)])
+    for scope in "", ":u", ":k":
+        if f"cycles{scope}" in events and f"instructions{scope}" in events:
+            ratios = (event_ratio(state, RATIOS[f"IPC{scope}"], labels=[label]) for label in shown)
+            rows.append([f"instructions per cycle{scope}", *map(number, ratios)])
     note = "Mean rates per second while each process ran. Clocks are in CPU seconds per second."
 
     costs = {event: _per_operation_text(state, labels, event) for event in events}

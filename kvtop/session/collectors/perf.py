@@ -54,7 +54,7 @@ class PerfCollectors:
         self._python_stacks = python_stacks
         self.record: PerfRecord | None = None
         """The ``perf record`` collector. None before `launch`, or if perf does not work."""
-        counted = counted_events(config.counted or config.event)
+        counted = counted_events(config.event, support.has_topdown)
         self.stat = PerfStat(
             interval=max(1.0, config.refresh),
             events=[event for event in counted if event not in plan.uncounted],

@@ -44,12 +44,12 @@ def test_hardware_counters_are_parsed_with_scaling_and_missing_values() -> None:
     readings = parse(text, len(text))
     first = {r.event: r for r in readings if r.time < 10.0}
     assert first["task-clock"].value == 475.5 and first["task-clock"].unit == "msec"
-    assert first["cycles"].value == 1.5e9 and first["cycles"].running == 0.625
-    assert first["instructions"].value == 3e9
-    assert first["cache-misses"].value is None and first["cache-misses"].supported
-    assert first["branch-misses"].value is None and not first["branch-misses"].supported
-    assert first["cycles"].interval == pytest.approx(0.500605363)
-    assert first["cycles"].time == pytest.approx(10.0 - 0.500605363)
+    assert first["cycles:u"].value == 1.5e9 and first["cycles:u"].running == 0.625
+    assert first["instructions:u"].value == 3e9
+    assert first["cache-misses:u"].value is None and first["cache-misses:u"].supported
+    assert first["branch-misses:u"].value is None and not first["branch-misses:u"].supported
+    assert first["cycles:u"].interval == pytest.approx(0.500605363)
+    assert first["cycles:u"].time == pytest.approx(10.0 - 0.500605363)
     second = {r.event: r for r in readings if r.time == 10.0}
     assert second["cycles"].value == pytest.approx(650) and second["cycles"].running == 1
     assert second["instructions"].value is None and second["instructions"].supported
@@ -79,7 +79,7 @@ def test_a_process_that_changes_the_kind_of_core_is_counted_exactly(
     first: str, second: str, cycles: int, size: int
 ) -> None:
     (reading,) = parse(cycles_on_two_kinds(first, second), size)
-    assert (reading.event, reading.value) == ("cycles", pytest.approx(cycles))
+    assert (reading.event, reading.value) == ("cycles:u", pytest.approx(cycles))
     assert reading.running == pytest.approx(1)
 
 
@@ -269,8 +269,26 @@ def test_timestamps_do_not_drift_when_output_is_read_late() -> None:
 
 def test_sampled_events_are_also_counted_but_only_once() -> None:
     assert with_sampled(
-        ("page-faults", "cycles"), ["{faults,sched:sched_switch}:S", "cycles:u"]
-    ) == (*("page-faults", "cycles"), "sched:sched_switch")
+        ("page-faults", "cycles"), ["{faults,sched:sched_switch}:S", "cycles:P", "cycles:u"]
+    ) == (*("page-faults", "cycles"), "sched:sched_switch", "cycles:u")
+
+
+@pytest.mark.parametrize(
+    ("printed", "name"),
+    [
+        ("faults:u", "page-faults:u"),
+        ("cpu/cycles/k", "cycles:k"),
+        ("cycles:Gu", "cycles:uG"),
+        ("cycles:ukp", "cycles"),
+        ("task-clock:u", "task-clock"),
+    ],
+)
+def test_a_counter_keeps_the_modifiers_that_restrict_it(printed: str, name: str) -> None:
+    parser = StatParser("app")
+
+    (reading,) = *parser.feed(f"0.5;45;;{printed};1;100.00\n".encode(), 1), *parser.end_interval()
+
+    assert reading.event == name
 
 
 def test_an_event_is_counted_on_each_chosen_kind_of_core_unless_it_is_on_all() -> None:

@@ -1,0 +1,111 @@
+"""Starts a command in two steps, so that perf can attach to its process before it runs.
+
+perf could start the command itself, but it changes the command's environment, and does not pass on
+a death by signal. The command gets kvtop's descriptors and process group, as under time(1).
+"""
+
+from __future__ import annotations
+
+import os
+import pickle
+import resource
+import signal
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import NoReturn, Self
+
+from kvtop.linux.procfs import descendants
+from kvtop.targets.launching import (
+    exec_error,
+    find_program,
+    original_lc_ctype,
+    restore_inherited_state,
+)
+from kvtop.util.process import die_with_parent
+
+_EXEC_FAILED = 127
+_MAX_MESSAGE_BYTES = 4096
+
+
+class HeldCommand:
+    """A process that executes a command once it is released. It never outlives kvtop."""
+
+    def __init__(self, argv: Sequence[str], stdout_to_stderr: bool) -> None:
+        """Fork the process. Raises AttachError if there is no such program."""
+        self._argv = argv
+        program, parent = find_program(argv[0]), os.getpid()
+        gate, self._gate = os.pipe()
+        self._messages, messages = os.pipe()
+        self.pid = os.fork()
+        if not self.pid:
+            try:
+                _prepare(parent, stdout_to_stderr)
+                _exec_when_released(program, argv, gate, messages)
+            finally:
+                os._exit(_EXEC_FAILED)
+        os.close(gate)
+        os.close(messages)
+        self.usage_before: resource.struct_rusage = pickle.loads(self._read_message())
+        """What the process has used before it runs the command."""
+        self.usage: resource.struct_rusage | None = None
+        """What the process and its reaped children have used, once `has_exited` is true."""
+        self.exit_status = 0
+        """The exit status, or 128 plus the number of the signal that killed the command."""
+
+    def release(self) -> None:
+        """Run the command. Raises AttachError if it cannot be executed."""
+        os.write(self._gate, b"g")
+        # A successful exec closes the pipe.
+        if error_number := self._read_message():
+            raise exec_error(self._argv[0], int(error_number))
+
+    def has_exited(self) -> bool:
+        """Return whether the command has exited, and if so, reap it."""
+        if self.usage is None:
+            pid, status, usage = os.wait4(self.pid, os.WNOHANG)
+            if pid:
+                code = os.waitstatus_to_exitcode(status)
+                self.usage, self.exit_status = usage, 128 - code if code < 0 else code
+        return self.usage is not None
+
+    def send(self, number: int) -> None:
+        """Send a signal to the command and its descendants. It must not have been reaped."""
+        for pid in self.pid, *descendants(self.pid):
+            with suppress(ProcessLookupError, PermissionError):
+                os.kill(pid, number)
+
+    def _read_message(self) -> bytes:
+        return os.read(self._messages, _MAX_MESSAGE_BYTES)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        if self.usage is None:
+            self.send(signal.SIGKILL)
+            os.waitpid(self.pid, 0)
+        os.close(self._gate)
+        os.close(self._messages)
+
+
+def _prepare(parent: int, stdout_to_stderr: bool) -> None:
+    """Undo what Python and kvtop have changed in this process."""
+    die_with_parent(parent)
+    for number in signal.SIGINT, signal.SIGPIPE, signal.SIGXFSZ:
+        signal.signal(number, signal.SIG_DFL)
+    os.environ.pop("LC_CTYPE", None)
+    if lc_ctype := original_lc_ctype():
+        os.environ["LC_CTYPE"] = lc_ctype
+    if stdout_to_stderr:
+        os.dup2(2, 1)
+    restore_inherited_state()
+
+
+def _exec_when_released(program: str, argv: Sequence[str], gate: int, messages: int) -> NoReturn:
+    os.write(messages, pickle.dumps(resource.getrusage(resource.RUSAGE_SELF)))
+    os.read(gate, 1)
+    try:
+        os.execv(program, list(argv))
+    except OSError as error:
+        os.write(messages, str(error.errno).encode())
+        raise
