@@ -7,14 +7,19 @@ such as "must be from 1 to 9".
 from __future__ import annotations
 
 import argparse
+import os
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from datetime import datetime, time, timedelta
+from decimal import Decimal
 from ipaddress import ip_address
 from math import isfinite
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
+from kvtop.config.units import COUNTS, Units
+from kvtop.config.units import UNIT_BYTES as UNIT_BYTES
+from kvtop.config.units import UNIT_SECONDS as UNIT_SECONDS
 from kvtop.util.formatting import address_text
 from kvtop.util.user_regex import PatternError, UserPattern
 
@@ -24,8 +29,8 @@ DESCRIBED_STORES = ("etcd", "consul", "vault", "raft")
 """The key-value stores for which kvtop ships a description file."""
 CALL_GRAPH_MODES = ("auto", "fp", "dwarf", "lbr")
 MAX_PORT = 65535
-UNIT_SECONDS = {"us": 1e-6, "µs": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
-UNIT_BYTES = {"KB": 1e3, "MB": 1e6, "GB": 1e9, "TB": 1e12, "MiB": 2.0**20, "GiB": 2.0**30}
+STORE_FILE_PATTERNS = ("node[0-9]*", "cluster-id", "etcd-cluster.json")
+"""Glob patterns for everything that the built-in stores open in their data directory."""
 
 _DWARF_STACK_SIZES = range(8, 65528 + 1, 8)
 """Valid sizes for ``--call-graph dwarf,BYTES``. The kernel copies at most 64 KiB of a stack, in
@@ -33,69 +38,59 @@ whole words."""
 _MIN_STORAGE_BYTES = 10e6
 _BRACKETED_HOST = re.compile(r"\[(?P<host>[^\[\]]*)\](?::(?P<port>[0-9]{1,5}))?")
 _PORT = re.compile(r"[0-9]{1,5}")
-_QUANTITY = re.compile(r"(?P<number>[0-9]{1,9}(?:\.[0-9]{1,9})?) ?(?P<unit>[A-Za-zµ]+)")
+_QUANTITY = re.compile(
+    r"\s*(?P<number>[-+]?(?:[0-9][0-9_]{0,24}(?:\.[0-9]{0,24})?|\.[0-9]{1,24})"
+    r"(?:[eE][-+]?[0-9]{1,2})?)\s?(?P<unit>[^\W\d_]+|%|)\s*"
+)
+_THOUSANDS = re.compile(r"[1-9][0-9]{0,2}(?:,[0-9]{3})+")
 _TIME_OFFSET = re.compile(r"(?:(?:(\d{1,4}):)?(\d{1,2}):)?(\d{1,9}(?:\.\d{1,9})?)")
 _COMPARISON = re.compile(
     r"(?P<metric>.+?)\s*(?P<operator>[<>])\s*(?P<number>[-+]?[0-9.]+)\s*(?P<unit>.*)"
 )
-
-_Number = TypeVar("_Number", int, float)
 
 
 class InvalidValue(ValueError, argparse.ArgumentTypeError):
     """A ValueError whose message argparse displays, unlike that of a plain ValueError."""
 
 
-def integer(low: int, high: int) -> Callable[[str], int]:
-    """Return a parser for integers in the inclusive range."""
-    return _bounded(int, low, high)
-
-
-def multiple_of(step: int, low: int, high: int) -> Callable[[str], int]:
-    """Return a parser for multiples of ``step`` from ``low`` to ``high``, inclusive."""
+def integer(low: int, high: int, units: Units = COUNTS, step: int = 1) -> Callable[[str], int]:
+    """Return a parser for multiples of ``step`` in the inclusive range, such as 8, 1k or 10,000."""
 
     def parse(text: str) -> int:
-        value = integer(low, high)(text)
+        digits = text.replace(",", "") if _THOUSANDS.fullmatch(text) else text
+        value = _bounded(digits, low, high, units)
         if value % step:
-            raise InvalidValue(f"must be a multiple of {step}")
-        return value
+            raise InvalidValue(
+                "must be a whole number" if step == 1 else f"must be a multiple of {step}"
+            )
+        return int(value)
 
     return parse
 
 
-def number(low: float, high: float) -> Callable[[str], float]:
-    """Return a parser for floats in the inclusive range. It rejects NaN."""
-    return _bounded(float, low, high)
+def number(low: float, high: float, units: Units = COUNTS) -> Callable[[str], float]:
+    """Return a parser for a number in the inclusive range, which may have one of ``units``."""
+    return lambda text: float(_bounded(text, low, high, units))
 
 
 def seconds(low: float, high: float) -> Callable[[str], float]:
-    """Return a parser for a time in the inclusive range: seconds, or ``30s``, ``5m`` and so on."""
-
-    def parse(text: str) -> float:
-        match = _QUANTITY.fullmatch(text)
-        if match is None or match["unit"] not in UNIT_SECONDS:
-            return number(low, high)(text)
-        if not low <= (value := duration(text)) <= high:
-            raise InvalidValue(f"must be from {_bound_text(low)} to {_bound_text(high)} seconds")
-        return value
-
-    return parse
+    """Return a parser for a time in the inclusive range: seconds, or ``40ms``, ``1min`` etc."""
+    return number(low, high, UNIT_SECONDS)
 
 
-def _bounded(
-    convert: Callable[[str], _Number], low: float, high: float
-) -> Callable[[str], _Number]:
-    def parse(text: str) -> _Number:
-        try:
-            value = convert(text)
-        except ValueError:
-            kind = "whole number" if convert is int and "." in text else "number"
-            raise InvalidValue(f"must be a {kind}") from None
-        if not low <= value <= high:
-            raise InvalidValue(f"must be from {_bound_text(low)} to {_bound_text(high)}")
-        return value
-
-    return parse
+def _bounded(text: str, low: float, high: float, units: Units) -> Decimal:
+    match = _QUANTITY.fullmatch(text)
+    if match is None:
+        raise InvalidValue("must be a number")
+    value, unit = Decimal(match["number"]), match["unit"]
+    if unit:
+        if unit not in units:
+            raise InvalidValue(f"must be a number, alone or with a unit ({', '.join(units)})")
+        value *= Decimal(str(units[unit]))
+    if not Decimal(str(low)) <= value <= Decimal(str(high)):
+        bounds = f"must be from {_bound_text(low)} to {_bound_text(high)}"
+        raise InvalidValue(f"{bounds} {units.name}".rstrip() if unit else bounds)
+    return value
 
 
 def _bound_text(bound: float) -> str:
@@ -164,8 +159,14 @@ def mix(text: str) -> tuple[int, int]:
 
 
 def processes(text: str) -> tuple[int | str, ...]:
-    """Parse comma-separated PIDs, names and [HOST]:PORTs, dropping duplicates."""
-    parts = [part.strip() for part in text.split(",") if part.strip()]
+    """Parse comma-separated PIDs, names and [HOST]:PORTs, dropping duplicates.
+
+    PIDs may also have white space between them, as pidof and pgrep print them.
+    """
+    parts = []
+    for item in text.split(","):
+        words = item.split()
+        parts += words if all(map(str.isdecimal, words)) else [item.strip()]
     if not parts:
         raise InvalidValue("must be PIDs, names or ports, such as 4211, nginx or :6379")
     return tuple(dict.fromkeys(map(_process, parts)))
@@ -185,9 +186,31 @@ def _process(text: str) -> int | str:
     return text
 
 
+def user_path(text: str) -> Path:
+    """Parse a path. No shell has expanded the ``~`` in a settings file, or after ``--option=``."""
+    return Path(os.path.expanduser(text))  # noqa: PTH111 - Path.expanduser refuses "~draft.svg"
+
+
+def data_directory(text: str, base: Path = Path()) -> Path:
+    """Parse the directory of a store's data. A relative path starts at ``base``.
+
+    If the same text, taken literally from the working directory, leads to other data, it is
+    refused: the store would start without that data.
+    """
+    directory, literal = base / user_path(text), Path(text)
+    if os.path.realpath(directory) != os.path.realpath(literal) and any(
+        any(literal.glob(pattern)) for pattern in STORE_FILE_PATTERNS
+    ):
+        raise InvalidValue(
+            f"means {directory.absolute()}, but there is a store in {literal.absolute()}: move "
+            "that store, or give the absolute path of the directory that you want"
+        )
+    return directory
+
+
 def recording_path(text: str) -> Path:
     """Parse a new recording's path, which must end in .kvtop unless it is a device or pipe."""
-    path = Path(text)
+    path = user_path(text)
     is_special_file = path.exists() and not path.is_file()
     if path.suffix != ".kvtop" and not is_special_file:
         raise InvalidValue(f"must end in .kvtop, for example {path.stem or 'out'}.kvtop")
@@ -284,18 +307,21 @@ def storage_size(text: str) -> float:
     return size
 
 
-def _quantity(text: str, units: Mapping[str, float], example: str) -> float:
+def _quantity(text: str, units: Units, example: str) -> float:
     match = _QUANTITY.fullmatch(text)
-    if match is None or match["unit"] not in units:
+    if match is None or match["unit"] not in units or match["number"].startswith("-"):
         raise InvalidValue(f"must be a number with its unit, as in {example}")
-    return float(match["number"]) * units[match["unit"]]
+    return float(Decimal(match["number"])) * units[match["unit"]]
 
 
 def time_offset(text: str) -> float:
-    """Parse a position in a recording (seconds, ``M:SS`` or ``H:MM:SS``) into seconds."""
+    """Parse a position in a recording (seconds, ``2min``, ``M:SS`` or ``H:MM:SS``) into seconds."""
     match = _TIME_OFFSET.fullmatch(text)
     if match is None:
-        raise InvalidValue("must be seconds, M:SS or H:MM:SS")
+        try:
+            return duration(text)
+        except InvalidValue:
+            raise InvalidValue("must be seconds, M:SS or H:MM:SS") from None
     hours, minutes, seconds = match.groups("0")
     return 3600 * int(hours) + 60 * int(minutes) + float(seconds)
 

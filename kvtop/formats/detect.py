@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import io
+import os
 import re
 import zlib
 from enum import StrEnum
 from textwrap import fill
+
+from kvtop.util.text_files import as_text
 
 HEAD_SIZE = 1 << 16
 """The number of bytes that `detect` needs."""
@@ -135,10 +139,11 @@ def detect(head: bytes, was_gzipped: bool = False) -> Format:
         return Format.PERF_DATA
     if head.startswith(GZIP_MAGIC):
         return Format.RECORDING if is_recording(head) else Format.PPROF
+    # The head may end in the middle of a character.
+    text = os.fsencode(as_text(io.BytesIO(head), head, errors="replace").read()).lstrip()
     for magic, advice in _UNSUPPORTED_MAGIC.items():
-        if re.match(magic, head):
+        if re.match(magic, head) or re.match(magic, text):
             raise UnknownFormatError(advice)
-    text = head.lstrip()
     if _MARKUP_START.match(text):
         raise UnknownFormatError(_describe_markup(text))
     if _JSON_START.match(text):

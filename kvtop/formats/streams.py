@@ -6,7 +6,6 @@ the rest. Sizes are limited, because a small file can expand to more than any ma
 
 from __future__ import annotations
 
-import codecs
 import io
 import sys
 from functools import partial
@@ -14,11 +13,9 @@ from typing import IO, cast
 
 from kvtop.util import budget
 from kvtop.util.bounded_decoders import LimitError, gunzip
+from kvtop.util.text_files import as_text
 
 _CHUNK_BYTES = 1 << 20
-# Without a byte order mark, UTF-16 is recognized by the zero high bytes of its first characters.
-_MIN_BYTES_TO_GUESS_UTF16 = 9
-_MAX_BYTES_TO_GUESS_UTF16 = 64
 
 
 def gunzipped(head: bytes, file: IO[bytes]) -> IO[bytes]:
@@ -26,14 +23,12 @@ def gunzipped(head: bytes, file: IO[bytes]) -> IO[bytes]:
 
     Reading the result raises ValueError if the data is damaged or expands too much.
     """
-    return cast(IO[bytes], _GunzipReader(head, file))
+    return cast(IO[bytes], _GunzipReader(_Rejoined(head, file)))
 
 
 class _GunzipReader(io.RawIOBase):
-    def __init__(self, head: bytes, file: IO[bytes]) -> None:
-        self._head = io.BytesIO(head)
-        self._file = file
-        self._chunks = gunzip(self._read_compressed, budget.max_compression_ratio())
+    def __init__(self, compressed: _Rejoined) -> None:
+        self._chunks = gunzip(compressed.read, budget.max_compression_ratio())
         self._buffer = bytearray()
 
     def readable(self) -> bool:
@@ -49,9 +44,6 @@ class _GunzipReader(io.RawIOBase):
         data = bytes(memoryview(self._buffer)[:wanted])
         del self._buffer[:wanted]
         return data
-
-    def _read_compressed(self, size: int) -> bytes:
-        return self._head.read(size) or self._file.read(size)
 
 
 def metered(head: bytes, file: IO[bytes], compressed: bool) -> IO[bytes]:
@@ -80,31 +72,20 @@ class _MeteredReader(io.RawIOBase):
         return data
 
 
-def as_utf8(head: bytes, file: IO[bytes]) -> tuple[bytes, IO[bytes]]:
-    """Return ``head`` and ``file`` converted to UTF-8 without a byte order mark.
-
-    This handles UTF-16, which PowerShell writes. It also turns the CR line endings that some
-    spreadsheets write into line feeds. Other data, including binary formats, is returned unchanged.
-    """
-    if head.startswith(codecs.BOM_UTF8):
-        return head.removeprefix(codecs.BOM_UTF8), file
-    if encoding := _utf16_encoding(head):
-        text = (head + file.read()).decode(encoding, errors="replace")
-        data = text.removeprefix("\N{ZERO WIDTH NO-BREAK SPACE}").encode()
-    elif b"\r" in head and b"\n" not in head and b"\0" not in head:
-        data = (head + file.read()).replace(b"\r", b"\n")
-    else:
-        return head, file
-    return data[: len(head)], io.BytesIO(data[len(head) :])
+def decoded(head: bytes, file: IO[bytes]) -> IO[str]:
+    """Return ``head`` followed by the rest of ``file`` as text. See `as_text`."""
+    return as_text(cast(IO[bytes], _Rejoined(head, file)), head)
 
 
-def _utf16_encoding(head: bytes) -> str | None:
-    start = head[:_MAX_BYTES_TO_GUESS_UTF16]
-    can_guess = len(start) >= _MIN_BYTES_TO_GUESS_UTF16
-    for encoding, byte_order_mark, high_bytes in (
-        ("utf-16-le", codecs.BOM_UTF16_LE, start[1::2]),
-        ("utf-16-be", codecs.BOM_UTF16_BE, start[0::2]),
-    ):
-        if start.startswith(byte_order_mark) or (can_guess and not any(high_bytes)):
-            return encoding
-    return None
+class _Rejoined(io.RawIOBase):
+    def __init__(self, head: bytes, file: IO[bytes]) -> None:
+        self._head = io.BytesIO(head)
+        self._file = file
+
+    def readable(self) -> bool:
+        return True
+
+    def read(self, size: int = -1) -> bytes:
+        if size < 0:
+            return self._head.read() + self._file.read()
+        return self._head.read(size) or self._file.read(size)

@@ -96,7 +96,8 @@ def test_a_config_file_in_an_inaccessible_home_is_ignored(tmp_path: Path) -> Non
         (["--call-graph", "magic"], "must be one of auto, fp, dwarf"),
         (["--refresh", "0.01"], "must be from 0.1 to 10"),
         (["--theme", "pink"], "must be one of auto, dark, light, ansi"),
-        (["--refresh", "nan"], "must be from 0.1 to 10"),
+        (["--refresh", "nan"], "must be a number"),
+        (["--refresh", "1min"], "must be from 0.1 to 10 seconds"),
         (["--attach", "1", "--rate", "50"], "--rate only applies to a cluster that kvtop starts"),
     ],
 )
@@ -229,7 +230,7 @@ def test_a_duration_may_have_a_unit(home: dict[str, str], text: str, seconds: fl
 
 def test_range_errors_avoid_scientific_notation(home: dict[str, str]) -> None:
     with pytest.raises(UsageError, match=r"must be from 0\.1 to 10,000,000\.$"):
-        load(flags("--duration", "nan"), home)
+        load(flags("--duration", "1e9"), home)
 
 
 def test_sampling_options_use_the_short_flags_of_perf(home: dict[str, str]) -> None:

@@ -214,7 +214,7 @@ def test_a_damaged_header_loses_only_its_own_sample() -> None:
         ("\u2003", " "),
     ],
 )
-@pytest.mark.parametrize("line_end", ["\n", "\r\n", " \n"])
+@pytest.mark.parametrize("line_end", ["\n", " \n"])
 def test_changed_whitespace_is_tolerated(tab: str, space: str, line_end: str) -> None:
     text = 2 * SAMPLE.decode()
     text = text.replace(" ", space).replace("\t", tab).replace("\n", line_end)

@@ -35,7 +35,7 @@ def leaf_symbol(
     )
     with PerfData.open(__file__) as any_file:
         symbols = perf.RecordedSymbols(replace(any_file, user=None))
-        profile = perf.read_perf_text(b"", io.BytesIO(text.encode()), ReadOptions(), None, symbols)
+        profile = perf.read_perf_text(io.BytesIO(text.encode()).read, ReadOptions(), None, symbols)
     ((stack,),) = (counts for counts in profile.counts_by_thread.values())
     assert abs(profile.start - recorded) < 1.5
     return profile.table.frame(profile.table.frames(stack)[0]).symbol

@@ -28,9 +28,9 @@ from kvtop.collectors.cluster.figures import CONVERTERS
 from kvtop.collectors.cluster.prometheus import Selector
 from kvtop.util.user_regex import PatternError, UserPattern
 from kvtop.workload.supervisor.cluster_config import (
-    ConfigError,
     config_error,
     find_key_line,
+    read_config_text,
     read_toml,
 )
 from kvtop.workload.supervisor.commands import NODE_NUMBER, command_problem
@@ -169,7 +169,7 @@ def load_description(path: Path, start_in: Path | None = None) -> Description:
     If kvtop is to start the store, ``start_in`` is the directory in which the description's
     commands will run.
     """
-    text = _read_text(path)
+    text = read_config_text(path)
     try:
         description = _describe(path, _settings(read_toml(text, path)))
         if start_in is not None and description.settings.start:
@@ -180,15 +180,6 @@ def load_description(path: Path, start_in: Path | None = None) -> Description:
         key, reason = error.args
         raise config_error(path, find_key_line(text, key), f"{key} {reason}") from None
     return description
-
-
-def _read_text(path: Path) -> str:
-    try:
-        return path.read_text("utf-8-sig")
-    except OSError as error:
-        raise ConfigError(f"cannot read {path}: {error.strerror}") from None
-    except UnicodeDecodeError:
-        raise ConfigError(f"{path} is not a text file") from None
 
 
 def _settings(data: dict[str, Any]) -> Settings:

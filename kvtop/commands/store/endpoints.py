@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 from kvtop.config.settings import UsageError
-from kvtop.config.values import InvalidValue
+from kvtop.config.values import InvalidValue, user_path
 from kvtop.util.sanitize import safe_text
 from kvtop.workload.clerk.clerk import discover
 from kvtop.workload.rpc.peers import NodeAddress, parse_address, read_addresses
@@ -21,7 +21,7 @@ VARIABLE = "KVTOP_TARGET"
 def targets(text: str) -> tuple[NodeAddress, ...]:
     """Parse ``HOST:PORT,...``."""
     try:
-        return tuple(map(parse_address, text.split(",")))
+        return tuple(map(parse_address, text.replace(",", " ").split() or [text]))
     except ValueError as error:
         raise InvalidValue(str(error)) from None
 
@@ -29,7 +29,9 @@ def targets(text: str) -> tuple[NodeAddress, ...]:
 def add_target_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the options that `find_cluster` reads."""
     group = parser.add_mutually_exclusive_group()
-    group.add_argument("--config", type=Path, metavar="FILE", help="cluster configuration file")
+    group.add_argument(
+        "--config", type=user_path, metavar="FILE", help="cluster configuration file"
+    )
     group.add_argument(
         "--target",
         type=targets,

@@ -14,7 +14,7 @@ from typing import Any
 from kvtop.cli.file_guard import FileKind, Output, check_outputs
 from kvtop.commands.store.endpoints import VARIABLE, add_target_arguments, fail, find_cluster
 from kvtop.config.settings import UsageError
-from kvtop.config.values import integer, number
+from kvtop.config.values import integer, seconds
 from kvtop.linux.output_files import replace_durably
 from kvtop.report.blocks import Table, number_columns, text_columns
 from kvtop.report.text import print_blocks
@@ -93,7 +93,7 @@ def _add_common_options(parser: argparse.ArgumentParser, default_deadline: float
     add_target_arguments(parser)
     parser.add_argument(
         "--deadline",
-        type=number(0.001, 86_400),
+        type=seconds(0.001, 86_400),
         default=default_deadline,
         metavar="SECONDS",
         help=f"timeout (default: {_DEFAULT_DEADLINE_SECONDS:g})",

@@ -16,7 +16,7 @@ from types import FrameType
 from kvtop.commands.store.endpoints import fail, read_config
 from kvtop.commands.store.running_servers import CONFIG_OPTION
 from kvtop.config.settings import UsageError, prepare_store_directory
-from kvtop.config.values import MAX_PORT, integer
+from kvtop.config.values import MAX_PORT, InvalidValue, data_directory, integer, user_path
 from kvtop.util.process import NODE_MODULE, module_command
 from kvtop.util.signals import not_ignored, stop_ignoring
 from kvtop.workload.clerk.clerk import ClerkError, discover
@@ -40,7 +40,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "-f",
         "--config",
-        type=Path,
+        type=user_path,
         required=True,
         metavar="FILE",
         help="file with hosts and ports of the nodes",
@@ -60,12 +60,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--restore",
-        type=Path,
+        type=user_path,
         metavar="BACKUP",
         help="start a new cluster from a file of kvtop kv backup",
     )
     parser.add_argument(
-        "--dir", type=Path, metavar="DIR", help="data directory (default: kvtop-data next to FILE)"
+        "--dir",
+        type=data_directory,
+        metavar="DIR",
+        help="data directory (default: kvtop-data next to FILE)",
     )
     parser.add_argument(
         "--resp-port",
@@ -97,7 +100,7 @@ def run(arguments: argparse.Namespace) -> int:
     """Start the nodes and wait for them. Raises UsageError for bad input."""
     config = read_config(arguments.config)
     _check_arguments(arguments, config)
-    directory = arguments.dir or config.directory or arguments.config.parent / "kvtop-data"
+    directory = arguments.dir or _configured_directory(config, arguments.config)
     prepare_store_directory(directory)
     nodes = sorted(config.nodes) if arguments.node is None else [arguments.node]
     _check_not_running(directory, nodes)
@@ -111,6 +114,16 @@ def run(arguments: argparse.Namespace) -> int:
     except (ClerkError, DamagedSnapshot, OSError, ValueError) as error:
         return fail(error)
     return _run_nodes(commands)
+
+
+def _configured_directory(config: ClusterConfig, path: Path) -> Path:
+    """Return the data directory of the config file at ``path``. Raises UsageError."""
+    if config.directory is None:
+        return path.parent / "kvtop-data"
+    try:
+        return data_directory(str(config.directory), base=path.parent)
+    except InvalidValue as error:
+        raise UsageError(f"{path}: dir {error}.") from None
 
 
 def _check_not_running(directory: Path, nodes: list[int]) -> None:

@@ -1,7 +1,7 @@
 """Reads the config file that lists a cluster's nodes. There are two formats.
 
 The classic format, that of KVstorageBaseRaft-cpp, has ``nodeNip=HOST`` and ``nodeNport=PORT`` lines
-for N = 0, 1, ... and ``#`` comments.
+for N = 0, 1, ... and ``#`` comments. Values may be quoted.
 
 A ``*.toml`` file has one ``[[node]]`` table per node, with ``host``, ``port`` and optionally ``id``
 (by default its position), ``resp_port`` and ``status_port``. A top-level ``dir`` is optional.
@@ -16,11 +16,14 @@ from typing import Any
 
 from msgspec import Struct
 
+from kvtop.util.text_files import read_settings
 from kvtop.workload.rpc.peers import NodeAddress
 
 MAX_NODE_ID = 9999
 _MAX_PORT = 65535
-_CLASSIC_LINE = re.compile(r"node(\d{1,4})(ip|port)\s*=\s*(\S+)", re.ASCII)
+_CLASSIC_LINE = re.compile(r"""node([0-9]{1,4})(ip|port)\s*=\s*(["']?)([!$-&(-~]+)\3""")
+"""Matches a setting. Its value may be quoted, and is printable ASCII without spaces or quotes."""
+_BINARY = re.compile("[\0\udc80-\udcff]")
 _PORT_KEYS = ("port", "resp_port", "status_port")
 
 
@@ -42,7 +45,7 @@ class NodeConfig(Struct, frozen=True):
 
 
 class ClusterConfig(Struct, frozen=True):
-    """All nodes by ID, and their data directory if the file names one."""
+    """All nodes by ID, and their data directory as the file spells it, if it names one."""
 
     nodes: dict[int, NodeConfig]
     directory: Path | None = None
@@ -55,13 +58,16 @@ class ClusterConfig(Struct, frozen=True):
 
 def load_config(path: Path) -> ClusterConfig:
     """Read a config file in the format that its suffix indicates. Raises ConfigError."""
+    text = read_config_text(path)
+    return parse_toml(text, path) if path.suffix == ".toml" else parse_classic(text, path)
+
+
+def read_config_text(path: Path) -> str:
+    """Return the text of a settings file. Raises ConfigError."""
     try:
-        text = path.read_text()
+        return read_settings(path)
     except OSError as error:
         raise ConfigError(f"cannot read {path}: {error.strerror}") from None
-    except UnicodeDecodeError:
-        raise ConfigError(f"{path} is not a text file") from None
-    return parse_toml(text, path) if path.suffix == ".toml" else parse_classic(text, path)
 
 
 def parse_classic(text: str, path: Path) -> ClusterConfig:
@@ -75,10 +81,12 @@ def parse_classic(text: str, path: Path) -> ClusterConfig:
         stripped = line.partition("#")[0].strip()
         if not stripped:
             continue
+        if _BINARY.search(stripped):
+            raise ConfigError(f"{path} is not a text file in UTF-8 or UTF-16")
         match = _CLASSIC_LINE.fullmatch(stripped)
         if match is None:
             raise config_error(path, line_number, "expected nodeNip=HOST or nodeNport=PORT")
-        node, key, value = int(match[1]), match[2], match[3]
+        node, key, value = int(match[1]), match[2], match[4]
         if node in (hosts if key == "ip" else ports):
             raise config_error(path, line_number, f"node{node}{key} is given twice")
         if key == "ip":
