@@ -78,3 +78,16 @@ def test_the_buffer_levels_off_on_a_server_with_a_thread_for_each_request() -> N
         buffer.keep(record(pipe.SAMPLE, bytes(8)), second)
         sizes.append(buffer.size)
     assert max(sizes[12 * 60 :]) < 1.05 * max(sizes[: 12 * 60])
+
+
+def test_a_fork_storm_shortens_the_window_and_keeps_the_mappings_of_the_parent() -> None:
+    buffer, largest = RawSampleBuffer(), 0
+    buffer.keep(code := mapping(b"/bin/x"), 0)
+    for second in range(30):
+        for pid in range(1000 + 4000 * second, 5000 + 4000 * second):
+            buffer.keep(fork(pid, second, pid=pid), second)
+            buffer.keep(exit_of(pid, second, pid=pid), second)
+        buffer.keep(record(pipe.SAMPLE, bytes(8)), second)
+        largest = max(largest, len(buffer._metadata))
+    assert largest < 150_000 and buffer.dropped
+    assert buffer._metadata[0] == (0, code)

@@ -23,6 +23,7 @@ from kvtop.collectors.perf.pipe import EventAttr, Record
 from kvtop.collectors.perf.rewriter.anonymous_code import AnonymousCode
 from kvtop.collectors.perf.rewriter.callchains import CallchainNames
 from kvtop.collectors.perf.rewriter.code_mappings import CodeMappings
+from kvtop.collectors.perf.rewriter.exited_processes import ExitedProcesses
 from kvtop.collectors.perf.rewriter.life_events import LifeEvents
 from kvtop.collectors.perf.rewriter.raw_buffer import RawSampleBuffer
 from kvtop.collectors.perf.rewriter.sample_unwinder import SampleUnwinder
@@ -86,6 +87,7 @@ class Rewriter:
 
         self._added_mappings: list[Record] = []
         self._anonymous_code = AnonymousCode()
+        self._exited_processes = ExitedProcesses()
         self.unwinder = SampleUnwinder()
         self._exec_time_ns = BoundedDict[int, int](_MAX_TRACKED_EXECS)
         self._perf_has_more = self._script_holds_samples = False
@@ -174,6 +176,8 @@ class Rewriter:
             self._forward(record, now, parts)
             for mapping in _mappings_that_perf_misses(record, self.attr):
                 self._forward(mapping, now, parts)
+            if record.type == pipe.EXIT and self.attr is not None:
+                parts.append(self._exited_processes.add(record, self.attr))
         return b"".join(parts)
 
     def _insert_callchains(self, record: Record, parts: list[bytes]) -> None:

@@ -36,6 +36,9 @@ _MAX_BYTES = 48 << 20
 """The default buffer size. It is enough for the 30 s that the UI shows, at 100 samples per second
 with 16 KiB stacks.
 """
+_MAX_METADATA_RECORDS = 50_000
+"""The number of metadata records above which the window is halved. Each takes about 250 bytes of
+memory, although a FORK or EXIT record has only 48."""
 _MIN_METADATA_GROWTH_BYTES = 128 << 10
 """Minimum growth of the metadata between two searches for obsolete records, since each search
 visits every record."""
@@ -207,10 +210,14 @@ class RawSampleBuffer:
 
     def _forget_obsolete_metadata(self, now: float) -> None:
         oldest = self.oldest
-        needed_from = now - self.seconds if oldest is None else oldest
-        old = [record for arrived_at, record in self._metadata if arrived_at < needed_from]
-        recent = [record for arrived_at, record in self._metadata if arrived_at >= needed_from]
-        self._forget_metadata(find_obsolete(old, recent))
+        self._forget_metadata_before(now - self.seconds if oldest is None else oldest)
+        if len(self._metadata) > _MAX_METADATA_RECORDS:
+            # In a fork storm, only a shorter window makes more records obsolete.
+            needed_from, _ = self._metadata[len(self._metadata) // 2]
+            while self._samples and self._samples[0][0] < needed_from:
+                self._drop_oldest_sample()
+                self.dropped += 1
+            self._forget_metadata_before(needed_from)
         if self._metadata_bytes > self.max_bytes // 2:
             # This happens if a process keeps mapping files, or if each thread starts the next one.
             # The oldest mappings and threads are probably gone by now.
@@ -218,6 +225,12 @@ class RawSampleBuffer:
             types = pipe.MMAP2, pipe.FORK, pipe.EXIT
             self._forget_metadata(record for record in older_half if record.type in types)
         self._metadata_limit = self._next_metadata_limit()
+
+    def _forget_metadata_before(self, needed_from: float) -> None:
+        """Forget the records that only samples from before ``needed_from`` would need."""
+        old = [record for arrived_at, record in self._metadata if arrived_at < needed_from]
+        recent = [record for arrived_at, record in self._metadata if arrived_at >= needed_from]
+        self._forget_metadata(find_obsolete(old, recent))
 
     def _next_metadata_limit(self) -> int:
         growth = max(self._metadata_bytes, _MIN_METADATA_GROWTH_BYTES)

@@ -226,7 +226,11 @@ def forget_mappings(record: Record, attr: EventAttr) -> bytes:
     if record.type != pipe.COMM or not record.misc & pipe.MISC_EXEC or len(record.data) < 16:
         return b""
     pid, tid = struct.unpack_from("=II", record.data, 8)
-    time_ns = attr.time_of(record)
+    return empty_task(pid, tid, attr.time_of(record), attr)
+
+
+def empty_task(pid: int, tid: int, time_ns: int, attr: EventAttr) -> bytes:
+    """Return a FORK record that replaces a thread in perf script by one that inherits nothing."""
     body = struct.pack("=IIIIQ", pid, 0, tid, 0, time_ns) + attr.sample_id(pid, tid, time_ns)
     return HEAD.pack(pipe.FORK, pipe.MISC_EXEC, 8 + len(body)) + body
 

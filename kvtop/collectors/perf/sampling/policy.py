@@ -50,14 +50,17 @@ class SamplingPolicy:
         *,
         prefers_all_cpus: bool,
         has_short_run: bool,
+        is_reported_whole: bool = False,
     ) -> None:
         """Create the policy.
 
         ``has_short_run`` means that `ShortRun` adds high-frequency samples in the first seconds.
+        With ``is_reported_whole``, a slow leak of perf script is no reason for a restart.
         """
         self._unwinding = unwinding
         self._process_log = process_log
         self._has_short_run = has_short_run
+        self._is_reported_whole = is_reported_whole
         self._usual_frequency = options.frequency
         self._frequency_choice = FrequencyChoice(options.frequency, options.frequency)
         self._may_sample_all_cpus = may_sample_machine() and has_unlimited_mlock()
@@ -144,11 +147,15 @@ class SamplingPolicy:
         return Restart(_STORM_NOTE, options) if is_storm and self._unwinding.leave_dwarf() else None
 
     def check_script_memory(
-        self, options: Sampling, script_pid: int, sampled_seconds: float
+        self, options: Sampling, rewriter: Rewriter, script_pid: int, sampled_seconds: float
     ) -> Restart | None:
         """Return a `Restart` if perf script's memory has grown too much."""
-        self._script_memory.add(sampled_seconds, private_memory(script_pid))
-        return Restart(_MEMORY_NOTE, options) if self._script_memory.needs_restart else None
+        memory = self._script_memory
+        memory.add(sampled_seconds, private_memory(script_pid), rewriter.exited)
+        needs_restart = memory.is_over_limit or (memory.has_leaked and not self._is_reported_whole)
+        return (
+            Restart(_MEMORY_NOTE, options) if needs_restart and has_live_target(options) else None
+        )
 
 
 def _with_lost(samples: int, rewriter: Rewriter) -> float:

@@ -1,7 +1,8 @@
 """Decides when ``perf script`` has grown so much that it should be restarted.
 
-perf script frees an exited thread or process only when its ID is reused. With five new threads a
-second and a child every two seconds, it grew by 1 MB a minute.
+perf script keeps about 1 kB for each exited thread until its ID is reused, even after
+`ExitedProcesses` has freed the mappings. Two limits apply: a low one for a slow leak in a long run,
+and a high one that holds from the first second.
 
 Only steady growth counts, not total size. Symbol tables may take hundreds of MB, but they are
 loaded early or in a few large steps, and a restart would only load them again.
@@ -10,15 +11,17 @@ loaded early or in a few large steps, and a restart would only load them again.
 from __future__ import annotations
 
 _WARM_UP_SECONDS = 300.0
-"""Initial period in which perf script's growth is ignored, while it loads symbol tables. This also
+"""Initial period in which a slow leak is ignored, while perf script loads symbol tables. This also
 spaces out restarts, which each leave a gap and empty the raw sample buffer."""
 _MAX_STEP_BYTES = 1 << 20
-"""Cap on how much of perf script's memory growth is counted per second, so that loading a large
-symbol table does not cause a restart. perf script leaks this much for 2,000 exited threads.
+"""Cap on how much growth is counted per second as a slow leak, and per exited thread towards the
+high limit, so that loading a large symbol table does not cause a restart.
 """
 _MAX_GROWTH_BYTES = 24 << 20
-"""perf script is restarted after growing this much, which is about its initial size for a small
-target."""
+"""The limit on a slow leak, which is about perf script's initial size for a small target."""
+_MAX_GROWTH_BY_EXITS_BYTES = 192 << 20
+"""The limit on growth while threads exit. A fork storm takes minutes to reach it, unless the parent
+has thousands of mappings."""
 
 
 class ScriptMemory:
@@ -26,17 +29,26 @@ class ScriptMemory:
 
     def __init__(self) -> None:
         self._peak_bytes = 0
+        self._exited_threads = 0
         self._growth_bytes = 0
+        self._growth_by_exits_bytes = 0
 
-    def add(self, sampled_seconds: float, private_bytes: int) -> None:
-        """Record perf script's current memory use. Call this once a second."""
-        if private_bytes <= self._peak_bytes:
-            return
+    def add(self, sampled_seconds: float, private_bytes: int, exited_threads: int) -> None:
+        """Record perf script's memory use, and the exits so far. Call this once a second."""
+        step = max(0, private_bytes - self._peak_bytes)
+        new_exits = exited_threads - self._exited_threads
+        self._peak_bytes += step
+        self._exited_threads = exited_threads
+        self._growth_by_exits_bytes += min(step, new_exits * _MAX_STEP_BYTES)
         if sampled_seconds >= _WARM_UP_SECONDS:
-            self._growth_bytes += min(private_bytes - self._peak_bytes, _MAX_STEP_BYTES)
-        self._peak_bytes = private_bytes
+            self._growth_bytes += min(step, _MAX_STEP_BYTES)
 
     @property
-    def needs_restart(self) -> bool:
-        """Whether perf script has grown enough to justify the sampling gap of a restart."""
+    def has_leaked(self) -> bool:
+        """Whether a restart is worth its sampling gap, in a run that goes on indefinitely."""
         return self._growth_bytes > _MAX_GROWTH_BYTES
+
+    @property
+    def is_over_limit(self) -> bool:
+        """Whether perf script must be restarted in any kind of run."""
+        return self._growth_by_exits_bytes > _MAX_GROWTH_BY_EXITS_BYTES
