@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from kvtop.cli.streams import STDOUT
-from kvtop.cli.targets import _is_program
+from kvtop.cli.targets import is_program
 from kvtop.config.settings import Config, UsageError, config_path
 from kvtop.linux.output_files import is_stream, read_start
 
@@ -169,6 +169,6 @@ def _kind_of(output: Output) -> FileKind | None:
         return FileKind.RECORDING
     if is_perf_data(head):
         return FileKind.PERF_DATA
-    if _is_program(output.path.resolve()):
+    if is_program(output.path.resolve()):
         return FileKind.PROGRAM
     return _STORE_KINDS_BY_MAGIC.get(head[:8])

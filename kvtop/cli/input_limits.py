@@ -30,9 +30,7 @@ def with_input_limits(run: Command) -> Command:
         try:
             return call(lambda: run(arguments))
         except budget.BudgetExceeded as error:
-            raise UsageError(f"the input needs more than {error}, {budget.ADVICE}") from None
-        except MemoryError:
-            raise UsageError("there is not enough memory for this input.") from None
+            raise UsageError(str(error)) from None
         except UsageError:
             raise
         except MALFORMED_DATA_ERRORS as error:

@@ -25,6 +25,7 @@ from kvtop.linux.terminal import is_background_job
 from kvtop.util import ascii_fallback
 from kvtop.util.formatting import plural
 from kvtop.util.path_text import legacy_encoding
+from kvtop.util.resources import explain_write_error
 from kvtop.util.sanitize import safe_text
 
 if TYPE_CHECKING:
@@ -46,7 +47,9 @@ class OutputError(Exception):
 
     def __init__(self, error: OSError, destination: str) -> None:
         is_broken_pipe = error.errno == errno.EPIPE
-        super().__init__("" if is_broken_pipe else f"cannot write {destination}: {error.strerror}.")
+        super().__init__(
+            "" if is_broken_pipe else f"cannot write {destination}: {explain_write_error(error)}."
+        )
 
 
 class _RawStdout(io.FileIO):
@@ -213,7 +216,9 @@ def write_output(name: str, data: bytes, *, may_replace: bool = True) -> bool:
     except UnsafePathError:
         raise  # This is bad input, which `main` reports with exit code 2.
     except OSError as error:
-        print(f"kvtop: cannot write {safe_text(name)}: {error.strerror}.", file=sys.stderr)
+        print(
+            f"kvtop: cannot write {safe_text(name)}: {explain_write_error(error)}.", file=sys.stderr
+        )
         return False
     return True
 

@@ -306,7 +306,8 @@ def _is_executable_path(word: str) -> bool:
     return "/" in word and shutil.which(word) is not None
 
 
-def _is_program(path: Path) -> bool:
+def is_program(path: Path) -> bool:
+    """Return whether a file is an executable, or a script with a well-known suffix."""
     if path.suffix in _RUNNERS:
         return True
     if not (path.is_file() and os.access(path, os.X_OK)):  # A pipe can be read only once.
@@ -339,7 +340,7 @@ def _is_profile(word: str, has_file_option: bool = False) -> bool:
             has_file_option or not os.access(path, os.R_OK) or any(path.glob("*.kvtop"))
         )
     else:
-        is_readable_as_profile = not _is_program(path)
+        is_readable_as_profile = not is_program(path)
     return is_readable_as_profile and ("/" in word or not _running(word))
 
 

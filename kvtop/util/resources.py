@@ -21,20 +21,19 @@ from kvtop.util.process import raise_open_file_limit
 OPEN_FILE_LIMITS_AT_START = resource.getrlimit(resource.RLIMIT_NOFILE)
 """The original soft and hard RLIMIT_NOFILE. kvtop raises its own limit, but restores these for a
 profiled command."""
+_DATA_LIMIT_AT_START, _ = resource.getrlimit(resource.RLIMIT_DATA)
 _MB = 1 << 20
 _TRIAL_STACK_BYTES = 256 << 10
 _OPAQUE_BYTES = 128
 """The size of a buffer that can hold a sem_t or a pthread_attr_t on any architecture."""
 _MORE_FILES = "Raise the limit with ulimit -n, or with sudo prlimit --pid $$ --nofile=65536."
 _MORE_THREADS = "End some processes, or raise ulimit -u or the cgroup's pids.max."
-_MORE_MEMORY = "Free some memory, or raise ulimit -v and ulimit -d."
 _NO_FILES = f"the limit of open files has been reached. {_MORE_FILES}"
 _NO_THREADS = f"no further thread or process can be started. {_MORE_THREADS}"
-_NO_MEMORY = f"there is not enough memory. {_MORE_MEMORY}"
+_MEMORY_LIMITS = {"-v": resource.RLIMIT_AS, "-d": resource.RLIMIT_DATA}
 _EXPLANATIONS_BY_ERRNO = {
     errno.EMFILE: _NO_FILES,
     errno.ENFILE: "the system has too many open files. Close some, or raise fs.file-max.",
-    errno.ENOMEM: _NO_MEMORY,
 }
 
 
@@ -95,8 +94,8 @@ def explain_shortage(error: BaseException | None) -> str:
     """Return a message with the remedy if a lack of resources has caused an error, or else ""."""
     if isinstance(error, ShortageError):
         return str(error)
-    if isinstance(error, MemoryError):
-        return _NO_MEMORY
+    if isinstance(error, MemoryError) or getattr(error, "errno", 0) == errno.ENOMEM:
+        return _no_memory()
     if isinstance(error, BlockingIOError):  # from fork(2); our I/O handles EAGAIN where it occurs
         return _NO_THREADS
     if isinstance(error, OSError):
@@ -105,13 +104,39 @@ def explain_shortage(error: BaseException | None) -> str:
     if isinstance(error, RuntimeError) and "can't start new thread" in str(error):
         return f"{_NO_THREADS} If ulimit -v or ulimit -d is set, raise that too."
     if isinstance(error, ImportError) and "failed to map segment" in str(error):
-        return _NO_MEMORY
+        return _no_memory()
     return ""
+
+
+def _no_memory() -> str:
+    if limits := memory_ulimits():
+        return f"there is not enough memory: {limits}. Use a shell with a higher limit."
+    return "there is not enough memory. Free some, or raise the cgroup's memory.max."
+
+
+def memory_ulimits() -> str:
+    """Describe the ulimits on memory, as in "ulimit -v allows 390 MB", or return "" for none."""
+    limits = {option: resource.getrlimit(kind)[0] for option, kind in _MEMORY_LIMITS.items()}
+    limits["-d"] = _DATA_LIMIT_AT_START  # The input budget lowers this one.
+    return ", and ".join(
+        f"ulimit {option} allows {limit // _MB} MB"
+        for option, limit in limits.items()
+        if limit != resource.RLIM_INFINITY
+    )
+
+
+def explain_write_error(error: OSError) -> str:
+    """Return the reason for a failed write, with the ulimit if that may have caused it."""
+    reason = error.strerror or str(error)
+    limit, _ = resource.getrlimit(resource.RLIMIT_FSIZE)
+    if error.errno == errno.EFBIG and limit != resource.RLIM_INFINITY:
+        return f"{reason} (ulimit -f allows {limit:,} bytes)"
+    return reason
 
 
 def raise_if_shortage(error: OSError) -> None:
     """Raise ShortageError if a call has failed for lack of descriptors or memory."""
-    if error.errno in _EXPLANATIONS_BY_ERRNO:
+    if error.errno in (*_EXPLANATIONS_BY_ERRNO, errno.ENOMEM):
         raise ShortageError(explain_shortage(error)) from error
 
 
@@ -143,8 +168,7 @@ def _count_available_files(wanted: int) -> int:
 
 
 def _require_memory(megabytes: int) -> None:
-    limits = {"-v": resource.RLIMIT_AS, "-d": resource.RLIMIT_DATA}
-    for option, kind in limits.items():
+    for option, kind in _MEMORY_LIMITS.items():
         limit, _ = resource.getrlimit(kind)
         if limit == resource.RLIM_INFINITY:
             continue

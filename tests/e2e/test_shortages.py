@@ -77,6 +77,28 @@ def test_a_limit_that_is_too_low_is_named(limit: str, attach: list[str]) -> None
     assert_refused(result, f"ulimit {limit.split()[0]}")
 
 
+@pytest.mark.parametrize("limit", ["-v 350000", "-d 250000", "-t 1"])
+def test_a_limit_that_stops_the_reading_of_a_file_is_named(limit: str) -> None:
+    stacks = "yes 'main;work 1'"
+    if limit.startswith("-t"):
+        stacks = r"seq -f $'app 7 %.0f.5: 1 cpu-clock:\n\t11a2 main (/app)\n' inf"
+    preparation = f"exec < <({stacks} 2> /dev/null) && ulimit {limit}"
+
+    result = run_after(preparation, *KVTOP, "flame", "--format", "folded")
+
+    assert_refused(result, f"ulimit {limit.split()[0]} allows")
+    assert "--no-limits" not in result.stderr
+
+
+def test_a_limit_on_the_size_of_files_is_named(tmp_path: Path) -> None:
+    command = *KVTOP, "flame", "-o", str(tmp_path / "out.svg")
+
+    result = run_after("exec <<< 'main;work 1' && ulimit -f 1", *command)
+
+    assert "ulimit -f allows 1,024 bytes" in result.stderr
+    assert list(tmp_path.iterdir()) == []
+
+
 def test_the_demo_needs_more_files_than_attaching_does() -> None:
     assert_refused(run_after("ulimit -n 48", *KVTOP, "--once"), "limit of 48 open files")
 
