@@ -65,6 +65,7 @@ def test_the_users_settings_are_read(save, tmp_path):
         ("test.conf", "# 节点\nnode0ip=127.0.0.1\nnode0port=7000\n"),
         ("test.conf", "node0ip = \"127.0.0.1\"\nnode0port='7000' # RPC\n"),
         ("cluster.toml", ONE_NODE),
+        ("CLUSTER.TOML", ONE_NODE),
     ],
 )
 def test_a_list_of_nodes_is_read(save, name, text):
@@ -91,6 +92,30 @@ def test_a_profile_is_read_past_its_head(save, capsys, text, stack, is_gzipped):
     assert main(["flame", str(path), "--format", "folded"]) == 0
 
     assert capsys.readouterr().out == f"{stack} 8000\n"
+
+
+def flame_of_speedscope(directory, name, index):
+    profile = f'{{"type": "sampled", "samples": [[0, {index}]], "weights": [5]}}'
+    frames = f'[{{"name": "main"}}, {{"name": {name}}}]'
+    path = directory / "profile.json"
+    path.write_text(f'{{"shared": {{"frames": {frames}}}, "profiles": [{profile}]}}')
+    return main(["flame", str(path), "--format", "folded"])
+
+
+@pytest.mark.parametrize(
+    ("name", "index", "stack"), [('"parse"', "1.0", "main;parse"), ("null", "1", "main;[unknown]")]
+)
+def test_speedscope_values_are_read_as_javascript_reads_them(tmp_path, capsys, name, index, stack):
+    assert flame_of_speedscope(tmp_path, name, index) == 0
+
+    assert capsys.readouterr().out == f"{stack} 5\n"
+
+
+@pytest.mark.parametrize(("index", "place"), [("-1", "samples[0][1]"), ("1,", "line 1 column")])
+def test_the_damage_in_a_speedscope_file_is_located(tmp_path, capsys, index, place):
+    assert flame_of_speedscope(tmp_path, '"parse"', index) == 2
+
+    assert place in capsys.readouterr().err
 
 
 def test_a_comment_in_a_legacy_encoding_is_skipped(tmp_path):

@@ -59,7 +59,8 @@ class ClusterConfig(Struct, frozen=True):
 def load_config(path: Path) -> ClusterConfig:
     """Read a config file in the format that its suffix indicates. Raises ConfigError."""
     text = read_config_text(path)
-    return parse_toml(text, path) if path.suffix == ".toml" else parse_classic(text, path)
+    parse = parse_toml if path.suffix.lower() == ".toml" else parse_classic
+    return parse(text, path)
 
 
 def read_config_text(path: Path) -> str:
