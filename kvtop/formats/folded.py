@@ -3,21 +3,33 @@
 To preserve the kinds of frames, Python functions are written as perf names them
 (``py::name:/path``), and kernel functions get the ``_[k]`` suffix of stackcollapse-perf.pl.
 
+Functions that share a name are told apart by their binary or source file: ``init (libz.so.1)``,
+``handler (/srv/a.js:4)``, ``[unknown] (libz.so.1)``.
+
 Weights are samples, unless a comment says otherwise: ``# weights in ns, from 990 samples``.
 """
 
 from __future__ import annotations
 
 import re
+from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from itertools import pairwise
 from math import isfinite
 
 from kvtop.formats.detect import AUSTIN_FULL_METRICS, FOLDED_WEIGHT
-from kvtop.model.profile.frames import NO_STACK, Frame, FrameKind, managed_frame, strip_clone_suffix
+from kvtop.model.profile.frames import (
+    NO_STACK,
+    Frame,
+    FrameKind,
+    javascript_frame,
+    managed_frame,
+    strip_clone_suffix,
+)
 from kvtop.model.profile.languages import language_of_file
+from kvtop.model.profile.languages.javascript import JAVASCRIPT
 from kvtop.model.profile.languages.python import PYTHON, PYTHON_FILE
-from kvtop.model.profile.stacks import StackTable
+from kvtop.model.profile.stacks import FRAME_CODE, StackTable
 from kvtop.model.profile.tree import Groups
 from kvtop.model.profile.units import NANOSECONDS_PER_UNIT, SAMPLES_UNIT
 from kvtop.util.sanitize import safe_text
@@ -25,6 +37,7 @@ from kvtop.util.sanitize import safe_text
 _KERNEL_SUFFIX = "_[k]"
 _WEIGHT = re.compile(FOLDED_WEIGHT)
 _PY_SPY_FRAME = re.compile(r"(?P<name>.+) \((?P<file>[^()]+?)(:(?P<line>\d+))?\)")
+_UNSYMBOLIZED_FRAME = re.compile(r"(?P<name>\[unknown[^\]]*\]) \((?P<object>.+)\)")
 # Python's built-in sampling profiler uses austin's notation too.
 _AUSTIN_FRAME = re.compile(rf"(?P<file>{PYTHON_FILE}):(?P<name>[^:]+):(?P<line>\d+)")
 _AUSTIN_FULL_SUFFIX = re.compile(f"{AUSTIN_FULL_METRICS}$")
@@ -58,22 +71,22 @@ def write_folded(
     ``root``, such as the name of a process, becomes the first frame of every stack. Weights are
     divided by ``divisor``.
     """
-    names: dict[int, str] = {}
-    weights: dict[str, int] = {}
-    prefix = [_escape(safe_text(root))] if root else []
-    for stack, weight in counts.items():
-        parts = prefix.copy()
-        for frame_id in table.frames(stack):
-            name = names.get(frame_id)
-            if name is None:
-                name = names[frame_id] = _format_frame(table.frame(frame_id))
-            parts.append(name)
-        path = ";".join(parts)
-        weights[path] = weights.get(path, 0) + weight
-    return "".join(
-        f"{path or NO_STACK} {weights[path] if divisor == 1 else weights[path] / divisor}\n"
-        for path in sorted(weights)
-    )
+    return _write_groups({root: counts}, table, _frame_names(table, [counts]), divisor)
+
+
+def _write_groups(groups: Groups, table: StackTable, names: Mapping[int, str], divisor: int) -> str:
+    lines = []
+    for root, counts in groups.items():
+        weights: dict[str, int] = {}
+        prefix = [_escape(safe_text(root))] if root else []
+        for stack, weight in counts.items():
+            path = ";".join([*prefix, *map(names.__getitem__, table.frames(stack))])
+            weights[path] = weights.get(path, 0) + weight
+        lines += [
+            f"{path or NO_STACK} {weights[path] if divisor == 1 else weights[path] / divisor}\n"
+            for path in sorted(weights)
+        ]
+    return "".join(lines)
 
 
 def time_header(unit: str, samples: int) -> str:
@@ -85,14 +98,15 @@ def time_header(unit: str, samples: int) -> str:
 
 def write_folded_groups(groups: Groups, table: StackTable, divisor: int = 1) -> str:
     """Return the lines of all groups, each with its group's name as the first frame."""
-    return "".join(write_folded(counts, table, name, divisor) for name, counts in groups.items())
+    return _write_groups(groups, table, _frame_names(table, groups.values()), divisor)
 
 
 def write_folded_diff(before: Groups, after: Groups, table: StackTable, divisor: int = 1) -> str:
     """Return lines of the form ``stack before after``, as difffolded.pl writes them."""
+    names = _frame_names(table, [*before.values(), *after.values()])
 
     def weights_by_path(groups: Groups) -> dict[str, str]:
-        lines = write_folded_groups(groups, table, divisor).splitlines()
+        lines = _write_groups(groups, table, names, divisor).splitlines()
         return {path: weight for path, _, weight in (line.rpartition(" ") for line in lines)}
 
     old, new = weights_by_path(before), weights_by_path(after)
@@ -100,7 +114,41 @@ def write_folded_diff(before: Groups, after: Groups, table: StackTable, divisor:
     return "".join(f"{path} {old.get(path, 0)} {new.get(path, 0)}\n" for path in paths)
 
 
-def _format_frame(frame: Frame) -> str:
+def _frame_names(table: StackTable, groups: Iterable[Mapping[int, int]]) -> dict[int, str]:
+    """Return the name of each frame ID in some groups of stacks.
+
+    A name is ambiguous if one group has it in several binaries, or in several files of one binary.
+    """
+    frames: dict[int, Frame] = {}
+    in_several_objects, in_several_files = set[str](), set[str]()
+    for counts in groups:
+        files = defaultdict[str, dict[str, set[str]]](dict)
+        for frame_id in set(memoryview(b"".join(map(table.packed, counts))).cast(FRAME_CODE)):
+            frame = frames[frame_id] = table.frame(frame_id)
+            files[_format_frame(frame)].setdefault(_object_of(frame), set()).add(frame.file)
+        for name, files_by_object in files.items():
+            # A frame may lack its binary or its file, and still be the same function.
+            if len(files_by_object.keys() - {""}) > 1:
+                in_several_objects.add(name)
+            if any(len(paths - {""}) > 1 for paths in files_by_object.values()):
+                in_several_files.add(name)
+    names = {}
+    for frame_id, frame in frames.items():
+        name = _format_frame(frame)
+        places = (
+            _object_of(frame) if name in in_several_objects else "",
+            frame.file if name in in_several_files else "",
+        )
+        names[frame_id] = _format_frame(frame, ", ".join(filter(None, places)))
+    return names
+
+
+def _object_of(frame: Frame) -> str:
+    """Return a function's binary or, for JavaScript, the place where the function starts."""
+    return f"{frame.file}:{frame.line}" if frame.is_script and frame.line else frame.object
+
+
+def _format_frame(frame: Frame, place: str = "") -> str:
     if frame.kind is FrameKind.MANAGED:
         if frame.line:
             return _escape(f"{frame.symbol} ({frame.file}:{frame.line})")
@@ -108,9 +156,8 @@ def _format_frame(frame: Frame) -> str:
             return _escape(f"py::{frame.symbol}:{frame.file}")
         if frame.file:
             return _escape(f"{frame.symbol} ({frame.file})")
-    if frame.kind is FrameKind.KERNEL:
-        return _escape(frame.symbol) + _KERNEL_SUFFIX
-    return _escape(frame.symbol)
+    name = _escape(f"{frame.symbol} ({place})" if place else frame.symbol)
+    return name + _KERNEL_SUFFIX if frame.kind is FrameKind.KERNEL else name
 
 
 def _escape(name: str) -> str:
@@ -166,6 +213,10 @@ def _split_frames(path: str) -> list[str]:
 def parse_frame(name: str, table: StackTable) -> int:
     """Return the frame ID for one name in a folded stack."""
     source = _PY_SPY_FRAME.fullmatch(name) or _AUSTIN_FRAME.fullmatch(name)
+    if source and source["line"] and language_of_file(source["file"]) is JAVASCRIPT:
+        return table.intern(javascript_frame(source["name"], source["file"], int(source["line"])))
+    if unsymbolized := _UNSYMBOLIZED_FRAME.fullmatch(name):
+        return table.frame_id(*unsymbolized.groups())
     if source is None or not language_of_file(source["file"]).is_managed:
         return table.frame_id(strip_clone_suffix(name), "")
     return table.intern(managed_frame(source["name"], source["file"], int(source["line"] or 0)))

@@ -35,7 +35,7 @@ from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.languages.go import GO
 from kvtop.model.profile.source_calls import valid_line
 from kvtop.symbols.elf import ElfError, ElfFile, ElfSection, read_object, string_at
-from kvtop.util.sanitize import safe_text
+from kvtop.util.sanitize import safe_name, safe_text
 from kvtop.util.token_bucket import TokenBucket
 
 GO_TABLE_SECTIONS = ".gopclntab", ".data.rel.ro.gopclntab"
@@ -428,7 +428,7 @@ def go_frames(
     """Convert the result of `GoTable.locations` to stack frames. ``path`` is the Go program."""
     return [
         Frame(
-            safe_text(name),
+            safe_name(name),
             safe_text(dependency_module(pid, path, name) or object_name.rpartition("/")[2]),
             FrameKind.NATIVE,
             safe_text(file),

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from zlib import crc32
+
 from kvtop.util.path_text import decode_legacy_names
 
 DEFAULT_LIMIT = 1024
@@ -27,3 +29,16 @@ def safe_text(raw: str, limit: int = DEFAULT_LIMIT) -> str:
         escaped = (c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
         text = "".join(escaped)
     return text if len(text) <= limit else text[: limit - 1] + "…"
+
+
+def safe_name(raw: str) -> str:
+    """Return `safe_text` of a name that identifies something, such as a function or its file.
+
+    A truncated name ends with a checksum of the whole, as in ``Parser<… [1c291ca3]``, so that names
+    which differ only near the end stay different.
+    """
+    text = safe_text(raw, DEFAULT_LIMIT + 1)
+    if len(text) <= DEFAULT_LIMIT:
+        return text
+    suffix = f"… [{crc32(raw.encode('utf-8', 'backslashreplace')):08x}]"
+    return text[: DEFAULT_LIMIT - len(suffix)] + suffix

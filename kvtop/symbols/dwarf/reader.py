@@ -41,7 +41,7 @@ from kvtop.symbols.source_permissions import NAMED_FILES
 from kvtop.util.bounded_decoders import load_json
 from kvtop.util.helper_start import start_helper
 from kvtop.util.process import isolated_python_command
-from kvtop.util.sanitize import safe_text
+from kvtop.util.sanitize import safe_name, safe_text
 
 MAX_SECONDS_PER_QUESTION = 60.0
 """Timeout for one request to a DWARF helper. The first request takes 7 s for ceph-osd, which has
@@ -284,7 +284,7 @@ class DwarfReader:
         )
 
     def _intern(self, raw: str) -> str:
-        name = safe_text(raw)
+        name = safe_name(raw)
         if name not in self._names:
             self._name_bytes += len(name.encode())
             if self._name_bytes > MAX_NAME_BYTES:

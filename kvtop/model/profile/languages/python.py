@@ -21,6 +21,12 @@ from kvtop.model.profile.languages.language import (
 
 PYTHON_FILE = r"(?:[^()<>]*\.pyx?|<(?:frozen [\w. ]+|string|stdin|ipython-input[^<>]*|__\w+__)>)"
 """A regex for ``co_filename``: a path, or a placeholder such as ``<string>``."""
+TEMPLATE_CODE = functions(
+    r"(root|block_\w+|macro|loop|t_\d+)(\..*)?",
+    in_file=r"^<template>$|\.(?!(py\w*|wsgi|f?cgi|tac|ipynb)$)[a-z]\w*$",
+)
+"""Matches the functions that Jinja compiles a template to. They have the template's path, but the
+line numbers of the generated Python code."""
 EXTENSION_MODULE = r".*\.(cpython-[\w-]+|abi3)\.so"
 COMPILED_NAME = r"\w+(\.[\w<>]+)+( \[.*\])?|[\w<>]+ \[mypyc.*\]"
 """Matches the dotted names decoded from Cython and mypyc symbols. Ordinary C names have no dots."""
