@@ -13,7 +13,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from kvtop import __version__
-from kvtop.analysis.stacks.trim_stacks import trim_groups
+from kvtop.analysis.stacks.trim_stacks import trimmed_ids
 from kvtop.formats.folded import write_folded
 from kvtop.formats.svg.diff import DiffMeta, write_svg_diff
 from kvtop.formats.svg.write import SvgView, write_svg
@@ -73,7 +73,7 @@ async def save_view(
 
 async def _draw(shown: ViewOptions, table: StackTable, meta: ProfileMeta) -> str:
     view = SvgView(callers=shown.options.inverted, all_frames=shown.all_frames, search=shown.search)
-    trimmed = trim_groups(table, shown.groups)
+    trimmed = trimmed_ids(table, shown.groups)
     return await asyncio.to_thread(write_svg, shown.groups, table, meta, view, trimmed)
 
 
@@ -144,7 +144,7 @@ async def save_diff_file(session: Session, shown: FlameDifference, search: str =
     diff = DiffMeta(*names, (before.seconds, after.seconds), shown.normalise)
     view = SvgView(callers=shown.options.inverted, all_frames=shown.all_frames, search=search)
     folds = {"": before.counts}, {"": after.counts}
-    trimmed = [trim_groups(state.table, side) for side in folds]
+    trimmed = trimmed_ids(state.table, *folds)
     text = await asyncio.to_thread(write_svg_diff, *folds, state.table, meta, diff, view, trimmed)
     return _save_text(session.config.output_dir, ".diff.svg", text)
 

@@ -37,9 +37,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add(
         "--split",
         type=Split,
-        default=Split.COMMAND,
         metavar="BY",
-        help=f"root frames: {', '.join(Split)} (default: %(default)s; in a recording, the target)",
+        help=f"root frames: {', '.join(Split)} (default: command; in a recording, the target)",
     )
     add("--inverted", action="store_true", help="SVG: draw the root at the top (icicle graph)")
     add("--reverse", action="store_true", help="SVG: merge stacks from the leaf, to show callers")

@@ -24,6 +24,8 @@ _COARSER_UNIT = {
     "MiB": ("GiB", 1024),
 }
 _MAX_AMOUNT_PER_UNIT = 100_000
+_MIN_AMOUNT_WITHOUT_DECIMALS = 98
+"""The smallest amount that the largest weight can have after a change of unit: 100,000 / 1,024."""
 _MAX_SPAN_IN_SECONDS = 120
 
 # The smallest values that round up to the next power of ten, so that "1,000 ms" never appears.
@@ -104,15 +106,28 @@ def amount(weight: int, unit: str) -> str:
 
     A unit may have a divisor: 1,500 ``samples/1000`` are 1.5 samples.
     """
+    return amounts([weight], unit)
+
+
+def amounts(weights: Sequence[int], unit: str) -> str:
+    """Format successive weights as `amount` does, in the unit of the largest: 47.7 → 2,341 ms."""
     base_unit, _, divisor = unit.rpartition("/")
     if base_unit and divisor.isdecimal():
-        return f"{weight / int(divisor):,.12g} {base_unit}"
-    while abs(weight) >= _MAX_AMOUNT_PER_UNIT and unit in _COARSER_UNIT:
+        return f"{' → '.join(f'{weight / int(divisor):,.12g}' for weight in weights)} {base_unit}"
+    largest, scale = max(map(abs, weights)), 1
+    while largest >= _MAX_AMOUNT_PER_UNIT * scale and unit in _COARSER_UNIT:
         unit, step = _COARSER_UNIT[unit]
-        weight = (weight + step // 2) // step
-    if weight == 1 and unit == "samples":
+        scale *= step
+    if list(weights) == [1] and unit == "samples":
         return "1 sample"
-    return f"{weight:,} {unit}"
+    return f"{' → '.join(_scaled_weight(weight, scale) for weight in weights)} {unit}"
+
+
+def _scaled_weight(weight: int, scale: int) -> str:
+    rounded = (weight + scale // 2) // scale
+    if abs(rounded) >= _MIN_AMOUNT_WITHOUT_DECIMALS:
+        return f"{rounded:,}"
+    return f"{significant(weight / scale, 3):.12f}".rstrip("0").removesuffix(".")
 
 
 def span_text(seconds: float) -> str:

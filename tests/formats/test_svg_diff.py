@@ -60,9 +60,9 @@ def test_boxes_have_the_color_of_their_change_and_both_weights() -> None:
     table = StackTable()
     before, after = example(table)
     styles = boxes(write_svg_diff({"": before}, {"": after}, table, META, TIMED))
-    assert styles["grows"] == ("more3", "200 → 1,200, 20.00% → 60.00%")
-    assert styles["shrinks"] == ("less3", "400 → 390, 40.00% → 19.50%")
-    assert styles["steady"] == ("same", "200 → 410, 20.00% → 20.50%, may be noise")
+    assert styles["grows"] == ("more3", "200 → 1,200 samples, 20.00% → 60.00%")
+    assert styles["shrinks"] == ("less3", "400 → 390 samples, 40.00% → 19.50%")
+    assert styles["steady"] == ("same", "200 → 410 samples, 20.00% → 20.50%, may be noise")
     assert styles["main"][0] == "same"
     # Widths are those of the second profile, so a removed function has no box.
     assert "gone" not in styles
@@ -73,8 +73,8 @@ def test_rates_can_be_compared_instead_of_shares() -> None:
     before, after = example(table)
     rates = DiffMeta("calm", "busy", (10.0, 20.0), "time")
     styles = boxes(write_svg_diff({"": before}, {"": after}, table, META, rates))
-    assert styles["grows"] == ("more3", "200 → 1,200, 20.00/s → 60.00/s")
-    assert styles["shrinks"] == ("less3", "400 → 390, 40.00/s → 19.50/s")
+    assert styles["grows"] == ("more3", "200 → 1,200 samples, 20.00/s → 60.00/s")
+    assert styles["shrinks"] == ("less3", "400 → 390 samples, 40.00/s → 19.50/s")
 
 
 def test_weights_that_are_not_samples_have_no_noise_threshold() -> None:
@@ -122,7 +122,7 @@ def test_weights_and_colors_match_the_terminal_and_read_back_as_deltas(
     levels = {"same": 0} | {f"more{n}": n for n in (1, 2, 3)} | {f"less{n}": -n for n in (1, 2, 3)}
     for name, (css_class, tooltip) in drawn.items():
         if name != "all":
-            assert expected[f"{name} {tooltip.partition(', ')[0]}"] == levels[css_class]
+            assert expected[f"{name} {tooltip.partition(' samples, ')[0]}"] == levels[css_class]
     data = embedded_profile(text)
     assert sum(data["before"]) == sum(before.values())  # type: ignore[call-overload]
     read_back, _ = read_svg(text, table)

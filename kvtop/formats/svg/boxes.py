@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import colorsys
 from functools import cache
-from itertools import accumulate
+from itertools import accumulate, groupby
 from typing import NamedTuple
 from zlib import crc32
 
@@ -12,7 +12,7 @@ from msgspec import Struct
 
 from kvtop.model.profile.categories import Category, category
 from kvtop.model.profile.frames import Frame
-from kvtop.model.profile.tree import CallTree
+from kvtop.model.profile.tree import ROOT, CallTree
 
 _SHADES = 8
 
@@ -69,6 +69,36 @@ def layout_boxes(tree: CallTree, min_weight: float) -> list[SvgBox]:
         )
         ancestor_weight_at_depth[depth + 1] = ancestor_weight + self_weights[node]
     return boxes
+
+
+class NarrowRun(NamedTuple):
+    """Adjacent frames with one parent that are each too narrow for a box, in units of weight."""
+
+    frames: int
+    depth: int
+    weight_on_left: int
+    weight: int
+
+
+def narrow_runs(tree: CallTree, min_weight: float) -> list[NarrowRun]:
+    """Return the runs of frames below ``min_weight`` that together reach it.
+
+    Without a mark, such a run would look like self time of its parent.
+    """
+    runs = []
+    pending = [(ROOT, 0)]
+    while pending:
+        parent, left = pending.pop()
+        children = (child for child in tree.children(parent) if tree.total[child])
+        for is_narrow, group in groupby(children, lambda child: tree.total[child] < min_weight):
+            nodes = list(group)
+            *lefts, right = accumulate((tree.total[node] for node in nodes), initial=left)
+            if not is_narrow:
+                pending += zip(nodes, lefts, strict=True)
+            elif right - left >= min_weight:
+                runs.append(NarrowRun(len(nodes), tree.depth[parent] + 1, left, right - left))
+            left = right
+    return runs
 
 
 def shade(frame: Frame) -> int:

@@ -9,26 +9,27 @@ two variants:
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping
 from operator import add
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvtop.analysis.stacks.trim_stacks import trim_groups
-from kvtop.formats.svg.boxes import layout_boxes
+from kvtop.analysis.stacks.trim_stacks import trimmed_ids
+from kvtop.formats.svg.boxes import layout_boxes, narrow_runs
 from kvtop.formats.svg.static import Page, min_drawn_weight
 from kvtop.formats.svg.write import (
     DEFAULT_VIEW,
     HIDDEN_FRAMES_NOTE,
     NOTE_SEPARATOR,
     SvgView,
+    displayed_tree,
     embedded_profile,
     footer_notes,
+    remap_groups,
     render_document,
     sanitize_meta,
-    sanitize_tree,
-    tree_columns,
+    trimmed_columns,
 )
 from kvtop.model.profile.delta_profiles import decreases_and_increases
 from kvtop.model.profile.diff import (
@@ -46,7 +47,7 @@ from kvtop.model.profile.model import ProfileMeta
 from kvtop.model.profile.stacks import StackTable
 from kvtop.model.profile.tree import ROOT, CallTree, Groups
 from kvtop.model.profile.units import SAMPLES_UNIT
-from kvtop.util.formatting import amount
+from kvtop.util.formatting import amount, amounts, span_text
 from kvtop.util.sanitize import safe_text
 
 _NOTABLE_SAMPLING_RATIO = 1.05
@@ -136,35 +137,37 @@ def write_svg_diff(
     meta: ProfileMeta,
     diff: DiffMeta,
     view: SvgView = DEFAULT_VIEW,
-    trimmed: Sequence[Groups] = (),
+    trimmed: Mapping[int, int] | None = None,
 ) -> str:
     """Return the SVG file that compares two profiles, both in ``meta.unit``.
 
-    The boxes are as wide as they are in ``after``. ``trimmed`` has the stacks of ``before`` and of
-    ``after`` without their hidden frames; see `write_svg`.
+    The boxes are as wide as they are in ``after``. ``trimmed`` is the result of `trimmed_ids` for
+    both profiles; see `write_svg`.
     """
     meta = sanitize_meta(meta)
     are_counts = meta.unit == SAMPLES_UNIT and not diff.is_delta
     noise = diff.noise or (COUNTING_NOISE if are_counts else UNKNOWN_NOISE)
     normalise: Normalise = diff.normalise if diff.has_durations else "share"
 
+    def trees(old: Groups, new: Groups, reverse: bool = False) -> list[CallTree]:
+        return [displayed_tree(tree, meta) for tree in aligned_trees(old, new, table, reverse)]
+
     # The file embeds the complete trees. The static page draws them as ``view`` specifies.
-    before_tree, after_tree = map(sanitize_tree, aligned_trees(before, after, table))
+    before_tree, after_tree = trees(before, after)
     totals = before_tree.total[ROOT], after_tree.total[ROOT]
     notes = _delta_notes(meta, *totals) if diff.is_delta else _diff_notes(meta, totals, diff, noise)
     profile = embedded_profile(after_tree, meta, notes, view)
     profile["before"] = before_tree.self_weight
     profile["diff"] = _diff_settings(diff, normalise, noise)
-    trimmed_before, trimmed_after = trimmed or (
-        trim_groups(table, side) for side in (before, after)
-    )
+    if trimmed is None:
+        trimmed = trimmed_ids(table, before, after)
+    trimmed_before, trimmed_after = remap_groups(before, trimmed), remap_groups(after, trimmed)
     if (trimmed_before, trimmed_after) != (before, after):
-        old, new = map(sanitize_tree, aligned_trees(trimmed_before, trimmed_after, table))
-        profile["trimmed"] = tree_columns(new) | {"before": old.self_weight}
+        old, new = trees(trimmed_before, trimmed_after)
+        profile["trimmed"] = trimmed_columns(after_tree, new, trimmed) | {"before": old.self_weight}
         if not view.all_frames:
             before, after, notes = trimmed_before, trimmed_after, [*notes, HIDDEN_FRAMES_NOTE]
-    drawn_trees = aligned_trees(before, after, table, view.callers)
-    drawn_before, drawn_after = map(sanitize_tree, drawn_trees)
+    drawn_before, drawn_after = trees(before, after, view.callers)
     widths = _sum_of_trees(drawn_before, drawn_after) if diff.is_delta else drawn_after
     min_weight = min_drawn_weight(widths.total[ROOT])
 
@@ -178,14 +181,15 @@ def write_svg_diff(
             if diff.is_delta:
                 tooltip = _delta_tooltip(change, meta.unit)
             else:
-                tooltip = _diff_tooltip(change, normalise, diff.rate_suffix)
+                tooltip = _diff_tooltip(change, meta.unit, normalise, diff.rate_suffix)
             box_styles.append((_css_class(color_level(change)), tooltip))
 
     page = Page(
         widths.frames,
         layout_boxes(widths, min_weight),
+        narrow_runs(widths, min_weight),
         widths.total[ROOT],
-        title=meta.title,
+        title=meta.full_title,
         unit=meta.unit,
         notes=notes,
         inverted=view.inverted,
@@ -230,12 +234,15 @@ def _delta_tooltip(change: Change, unit: str) -> str:
     return f"+{amount(delta, unit)}" if delta > 0 else amount(delta, unit)
 
 
-def _diff_tooltip(change: Change, normalise: Normalise, rate_suffix: str) -> str:
+def _diff_tooltip(change: Change, unit: str, normalise: Normalise, rate_suffix: str) -> str:
     if normalise == "share":
         rates = f"{change.before_rate:.2%} → {change.after_rate:.2%}"
     else:
-        rates = f"{change.before_rate:.2f}{rate_suffix} → {change.after_rate:.2f}{rate_suffix}"
-    text = f"{change.before:,} → {change.after:,}, {rates}"
+        rates = " → ".join(
+            f"{rate:.2f}{rate_suffix}" if rate >= 1 else f"{rate:.3g}{rate_suffix}"
+            for rate in (change.before_rate, change.after_rate)
+        )
+    text = f"{amounts((change.before, change.after), unit)}, {rates}"
     if change.may_be_noise:
         return f"{text}, may be noise"
     return text
@@ -255,7 +262,7 @@ def _diff_notes(
 ) -> list[str]:
     sides = []
     for name, total, seconds in zip(diff.safe_names, totals, diff.seconds, strict=True):
-        duration = f" in {seconds:.3g} s" if seconds else ""
+        duration = f" in {span_text(seconds)}" if seconds else ""
         sides.append(f"{name} ({amount(total, meta.unit)}{duration})")
     explanation = ["red: more than before", "blue: less"]
     if not 1 / _NOTABLE_SAMPLING_RATIO < diff.sampling < _NOTABLE_SAMPLING_RATIO:

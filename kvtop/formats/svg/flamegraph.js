@@ -12,6 +12,8 @@
   const BUTTON_HEIGHT = 24;
   const BUTTON_GAP = 6;
   const MIN_BOX_WIDTH = 0.4;
+  const HEADER_LINE_HEIGHT = 17;
+  const PRINTED_WIDTH = 900; // A report scales this down to the paper, where labels get 7 points.
 
   const KEY_HELP = "keys: / search  ·  n N next, previous match  ·  arrows select  ·  enter zoom  ·  "
     + "esc back  ·  0 reset  ·  c copy name  ·  i icicle  ·  r reverse  ·  a all frames  ·  t theme";
@@ -20,6 +22,7 @@
   // Indexed by FrameKind (model/profile/frames.py) and Category (model/profile/categories.py).
   const KIND_NAMES = ["managed", "native", "kernel", "interpreter", "unsymbolized", ""];
   const CATEGORY_NAMES = ["application", "library", "kernel", "interpreter", "unsymbolized", ""];
+  const KIND_UNSYMBOLIZED = 4;
   const KIND_GROUP = 5;
 
   const NO_NODE = -1;
@@ -32,11 +35,13 @@
   const profile = JSON.parse(svg.querySelector("metadata").textContent);
   const meta = profile.meta;
   const diff = profile.diff ?? null;
+  const ALL = meta.filter ? "the kept" : "all"; // What percentages refer to.
   const comparesTwoProfiles = diff !== null && !diff.isDelta;
 
   // The file has a second, trimmed tree if there are frames to hide.
   const completeProfile = readProfile(profile);
   const trimmedProfile = profile.trimmed ? readProfile(profile.trimmed) : null;
+  if (trimmedProfile) linkStacks(profile.trimmed.nodeOfComplete);
   // The frames of the tree that is shown: groups in their given order, functions sorted by name,
   // and the root's frame last.
   let frames = [];
@@ -56,7 +61,10 @@
     ...initialOptions, theme: "", pattern: "", zoomed: 0, selected: NO_NODE, hovered: NO_NODE,
   };
   let nodes = [];
-  let search = { matches: null, isInvalid: false };
+  // By node: whether its own frame matches, and the weight of its stacks that have a matching
+  // frame, with and without the hidden frames.
+  const NO_SEARCH = { matches: null, weights: null, visibleWeights: null, isInvalid: false };
+  let search = NO_SEARCH;
 
   function readProfile(columns) {
     return {
@@ -76,20 +84,37 @@
       path.length = depth[node];
       if (depth[node] > 0) path[depth[node] - 1] = frame[node];
       if (self[node] || before[node]) {
-        result.push({ path: path.slice(), weight: self[node], weightBefore: before[node] ?? 0 });
+        result.push({
+          index: node, path: path.slice(), weight: self[node], weightBefore: before[node] ?? 0,
+        });
       }
     }
     return result;
   }
 
+  // Gives each complete stack its trimmed form, and marks the trimmed stacks that have lost a leaf.
+  function linkStacks(nodeOfComplete) {
+    const trimmedStacks = new Map(trimmedProfile.stacks.map((stack) => [stack.index, stack]));
+    for (const stack of completeProfile.stacks) {
+      stack.trimmed = trimmedStacks.get(nodeOfComplete[stack.index]);
+      const leaf = completeProfile.frames[stack.path.at(-1)];
+      const shownLeaf = trimmedProfile.frames[stack.trimmed?.path.at(-1)];
+      if (!leaf || !shownLeaf) continue;
+      const isSame = leaf.object === shownLeaf.object
+        && (leaf.symbol === shownLeaf.symbol || shownLeaf.kind === KIND_UNSYMBOLIZED);
+      if (!isSame) stack.trimmed.hasHiddenLeaf = true;
+    }
+  }
+
   // Returns the nodes of the call tree for the current options. The root is first, and every node
-  // comes after its parent. This also sets `frames`.
+  // comes after its parent. This also sets `frames`, and the `lastNode` of each shown stack.
   function buildTree() {
     const tree = [];
     function addNode(frame, parent) {
       const node = {
         id: tree.length, frame, parent, depth: parent ? parent.depth + 1 : 0,
         self: 0, total: 0, selfBefore: 0, totalBefore: 0, childByFrame: null, children: [],
+        hasHiddenCallees: false,
       };
       tree.push(node);
       return node;
@@ -98,7 +123,8 @@
     const shown = hidesFrames() ? trimmedProfile : completeProfile;
     frames = shown.frames;
     const root = addNode(frames.length - 1, null);
-    for (const { path, weight, weightBefore } of shown.stacks) {
+    for (const stack of shown.stacks) {
+      const { path, weight, weightBefore } = stack;
       let node = root;
       node.total += weight;
       node.totalBefore += weightBefore;
@@ -115,6 +141,8 @@
       }
       node.self += weight;
       node.selfBefore += weightBefore;
+      if (stack.hasHiddenLeaf) node.hasHiddenCallees = true;
+      stack.lastNode = node;
     }
     for (const node of tree) {
       if (node.childByFrame) {
@@ -133,11 +161,13 @@
     return [...path.slice(0, firstFunction), ...path.slice(firstFunction).reverse()];
   }
 
-  // Returns the weight that determines the width of a node's box.
-  function drawnWeight(node) {
-    if (diff?.isDelta) return node.totalBefore + node.total;
-    return state.widthBefore ? node.totalBefore : node.total;
+  function weightOfWidth(before, after) {
+    if (diff?.isDelta) return before + after;
+    return state.widthBefore ? before : after;
   }
+
+  // Returns the weight that determines the width of a node's box.
+  const drawnWeight = (node) => weightOfWidth(node.totalBefore, node.total);
 
   function pathTo(node) {
     const path = [];
@@ -163,73 +193,88 @@
     return node;
   }
 
-  // Returns whether each frame matches the pattern, by the rules of `compile_pattern` in
+  // Returns a function that tests a frame against the pattern, by the rules of `compile_pattern` in
   // widgets/dialogs.py. Throws if the pattern is invalid.
-  function matchFrames(pattern) {
+  function compilePattern(pattern) {
     const ignoresCase = !/[A-Z]/.test(pattern);
     const part = pattern.replace(/^…|…$/g, "");
-    const literal = frames.map(({ symbol }) => (ignoresCase ? symbol.toLowerCase() : symbol).includes(part));
-    if (literal.includes(true)) return literal;
+    const hasPart = ({ symbol }) => (ignoresCase ? symbol.toLowerCase() : symbol).includes(part);
+    if ([completeProfile.frames, frames].some((all) => all.slice(0, -1).some(hasPart))) return hasPart;
     const regex = new RegExp(pattern, ignoresCase ? "i" : "");
-    return frames.map((frame) => regex.test(frame.symbol));
+    return ({ symbol }) => regex.test(symbol);
   }
 
+  // A stack counts once, whether its matching frames are shown or hidden.
   function runSearch() {
-    search = { matches: null, isInvalid: false };
+    search = NO_SEARCH;
     if (!state.pattern) return;
+    let isMatch;
     try {
-      const frameMatches = matchFrames(state.pattern);
-      frameMatches[nodes[0].frame] = false;
-      search.matches = Uint8Array.from(nodes, (node) => frameMatches[node.frame]);
+      isMatch = compilePattern(state.pattern);
     } catch {
-      search.isInvalid = true;
+      search = { ...NO_SEARCH, isInvalid: true };
+      return;
     }
+    const [inShown, inComplete] = [frames, completeProfile.frames].map((all) => all.map(isMatch));
+    const [weights, visibleWeights] = [new Float64Array(nodes.length), new Float64Array(nodes.length)];
+    for (const stack of completeProfile.stacks) {
+      const shown = hidesFrames() ? stack.trimmed : stack;
+      if (!shown) continue; // The weights of a delta profile can cancel out.
+      const weight = weightOfWidth(stack.weightBefore, stack.weight);
+      const isVisible = shown.path.some((frame) => inShown[frame]);
+      if (isVisible) visibleWeights[shown.lastNode.id] += weight;
+      if (isVisible || stack.path.some((frame) => inComplete[frame])) weights[shown.lastNode.id] += weight;
+    }
+    for (let id = nodes.length - 1; id > 0; id--) {
+      weights[nodes[id].parent.id] += weights[id];
+      visibleWeights[nodes[id].parent.id] += visibleWeights[id];
+    }
+    const matches = Uint8Array.from(nodes, (node) => node.parent !== null && inShown[node.frame]);
+    search = { matches, weights, visibleWeights, isInvalid: false };
   }
 
-  // Returns the percentage of a node's weight that the search matches. A match inside another match
-  // counts only once.
-  function matchedPercent(top) {
-    if (pathTo(top).some((node) => search.matches[node.id])) return formatPercent(1, 1);
-    let weight = 0;
-    const pending = [top];
-    while (pending.length) {
-      const node = pending.pop();
-      if (search.matches[node.id]) weight += drawnWeight(node);
-      else for (const child of node.children) pending.push(child);
-    }
-    return formatPercent(weight, drawnWeight(top));
-  }
-
-  function matchedText() {
-    const text = `matched ${matchedPercent(nodes[0])}`;
-    return state.zoomed ? `${text} of all, ${matchedPercent(nodes[state.zoomed])} of the zoom` : text;
+  // Returns the result of the search, in the longest wording that fits.
+  function matchedText(maxLength) {
+    const percent = (id) => formatPercent(search.weights[id], drawnWeight(nodes[id]));
+    let text = `matched ${percent(0)}`;
+    if (state.zoomed || meta.filter) text += ` of ${ALL}`;
+    if (state.zoomed) text += `, ${percent(state.zoomed)} of the zoom`;
+    if (search.weights[0] === search.visibleWeights[0]) return text;
+    const texts = [`${text}, counting hidden frames (a shows them)`, `${text}, counting hidden frames`];
+    return texts.find((longer) => longer.length <= maxLength) ?? text;
   }
 
   // ---- Formatting ----
 
   const formatNumber = (value) => value.toLocaleString("en-US");
   const formatPercent = (part, total) => `${(total ? 100 * part / total : 0).toFixed(2)}%`;
+  const threeDigits = (value) => (value < 100 ? value.toPrecision(3) : value.toFixed(0));
   const joinParts = (parts) => parts.filter(Boolean).join(" · ");
 
-  // The same as `amount` in util/formatting.py.
+  // The same as `amounts` in util/formatting.py.
   const MAX_AMOUNT_PER_UNIT = 100000;
-  const COARSER_UNIT = {
+  const MIN_AMOUNT_WITHOUT_DECIMALS = 98;
+  const COARSER_UNIT = new Map(Object.entries({
     ns: ["us", 1000], us: ["ms", 1000], ms: ["s", 1000],
     bytes: ["KiB", 1024], KiB: ["MiB", 1024], MiB: ["GiB", 1024],
-  };
-  function formatWeight(weight) {
+  }));
+  function formatWeights(...weights) {
+    const withDigits = (value, digits) => value.toLocaleString("en-US", { maximumSignificantDigits: digits });
     let unit = meta.unit;
     const [, baseUnit, divisor] = /^(.+)\/(\d+)$/.exec(unit) ?? [];
-    if (divisor) {
-      const value = (weight / divisor).toLocaleString("en-US", { maximumSignificantDigits: 12 });
-      return `${value} ${baseUnit}`;
-    }
-    while (Math.abs(weight) >= MAX_AMOUNT_PER_UNIT && COARSER_UNIT[unit]) {
-      const [coarserUnit, step] = COARSER_UNIT[unit];
-      weight = Math.floor((weight + step / 2) / step);
+    if (divisor) return `${weights.map((weight) => withDigits(weight / divisor, 12)).join(" → ")} ${baseUnit}`;
+    const largest = Math.max(...weights.map(Math.abs));
+    let scale = 1;
+    while (largest >= MAX_AMOUNT_PER_UNIT * scale && COARSER_UNIT.has(unit)) {
+      const [coarserUnit, step] = COARSER_UNIT.get(unit);
       unit = coarserUnit;
+      scale *= step;
     }
-    return weight === 1 && unit === "samples" ? "1 sample" : `${formatNumber(weight)} ${unit}`;
+    const text = weights.map((weight) => {
+      const rounded = Math.round(weight / scale);
+      return Math.abs(rounded) >= MIN_AMOUNT_WITHOUT_DECIMALS ? formatNumber(rounded) : withDigits(weight / scale, 3);
+    }).join(" → ");
+    return text === "1" && unit === "samples" ? "1 sample" : `${text} ${unit}`;
   }
 
   function formatLocation({ object, file, line }) {
@@ -237,10 +282,38 @@
     return line ? `${file}:${line}` : file;
   }
 
-  // Breaks text into lines of at most `maxLength` characters, preferably at a separator or space.
-  function wrap(text, maxLength) {
+  // East Asian characters take two columns each, and so do the surrogate pairs of emoji.
+  const WIDE_CHARACTER = /[\u1100-\u115F\u2E80-\uA4CF\uAC00-\uD7A3\uF900-\uFAFF\uFE30-\uFE6F\uFF00-\uFF60]/g;
+  const columnsOf = (text) => text.length + (text.match(WIDE_CHARACTER)?.length ?? 0);
+
+  // Returns the length of the longest start of a text that fits in `columns`.
+  function lengthThatFits(text, columns) {
+    let length = 0;
+    for (const character of text) {
+      columns -= columnsOf(character);
+      if (columns < 0) break;
+      length += character.length;
+    }
+    return length;
+  }
+
+  const truncate = (text, columns) =>
+    (columnsOf(text) <= columns ? text : `${text.slice(0, lengthThatFits(text, columns - 1))}…`);
+
+  // Shortens a function's name to `columns`. The result is empty if fewer than 3 characters fit.
+  function nameWithin(symbol, columns) {
+    for (let length = columns; length >= 3; length--) {
+      const name = shorten(symbol, length);
+      if (columnsOf(name) <= columns) return name;
+    }
+    return "";
+  }
+
+  // Breaks text into lines of at most `columns`, preferably at a separator or space.
+  function wrap(text, columns) {
     const lines = [];
-    while (text.length > maxLength) {
+    while (columnsOf(text) > columns) {
+      const maxLength = lengthThatFits(text, columns);
       const candidates = [text.lastIndexOf("·", maxLength), text.lastIndexOf(" ", maxLength), maxLength];
       const end = candidates.find((index) => index > maxLength / 3);
       lines.push(text.slice(0, end).trimEnd());
@@ -328,23 +401,23 @@
   // Returns two lines: the change, and the weights that it is computed from.
   function describeChange(before, after) {
     if (diff.isDelta) {
-      const net = (after > before ? "+" : "") + formatWeight(after - before);
-      return [net, `${formatWeight(after)} more, ${formatWeight(before)} less`];
+      const net = (after > before ? "+" : "") + formatWeights(after - before);
+      return [net, `${formatWeights(after)} more, ${formatWeights(before)} less`];
     }
     const change = computeChange(before, after);
     const { rateBefore, rateAfter, mayBeNoise } = change;
     const sign = (value) => (value < 0 ? "−" : "+");
     const formatRate = (rate, shareUnit = "%") =>
-      (state.rates ? (rate < 100 ? rate.toPrecision(3) : rate.toFixed(0)) + diff.rateSuffix : (100 * rate).toFixed(2) + shareUnit);
+      (state.rates ? threeDigits(rate) + diff.rateSuffix : (100 * rate).toFixed(2) + shareUnit);
     const delta = rateAfter - rateBefore;
     const parts = [
       `${formatRate(rateBefore)} → ${formatRate(rateAfter)}`,
       sign(delta) + formatRate(Math.abs(delta), " points"),
     ];
-    if (rateBefore > 0) parts.push(`×${(rateAfter / rateBefore).toPrecision(3)}`);
+    if (rateBefore > 0) parts.push(`×${threeDigits(rateAfter / rateBefore)}`);
     else if (rateAfter > 0) parts.push("new");
     if (diff.samplesPerWeight) parts.push(mayBeNoise ? "may be noise" : "significant");
-    return [joinParts(parts), `${formatNumber(before)} → ${formatWeight(after)}`];
+    return [joinParts(parts), formatWeights(before, after)];
   }
 
   // ---- Shortening names ----
@@ -485,14 +558,6 @@
   // Cutting a string can split a surrogate pair, so lone surrogates are removed.
   const shorten = (symbol, width) => shortenCodeUnits(symbol, width).replace(/\p{Cs}/gu, "");
 
-  // Returns how many characters of a name fit in `columns`. East Asian characters take two each.
-  const WIDE_CHARACTER = /[\u1100-\u115F\u2E80-\uA4CF\uAC00-\uD7A3\uF900-\uFAFF\uFE30-\uFE6F\uFF00-\uFF60]/g;
-  function charactersThatFit(symbol, columns) {
-    const wideCharacters = symbol.match(WIDE_CHARACTER)?.length ?? 0;
-    if (wideCharacters === 0) return columns;
-    return Math.floor(columns * symbol.length / (symbol.length + wideCharacters));
-  }
-
   // ---- Building the page ----
 
   function addElement(parent, tag, attributes, text) {
@@ -513,7 +578,7 @@
   }
 
   if (isStandalone) {
-    document.title = meta.title;
+    document.title = profile.title;
     // Without this, a phone lays the page out at desktop width and scales it down.
     const viewport = document.createElementNS(HTML_NAMESPACE, "meta");
     viewport.name = "viewport";
@@ -531,7 +596,7 @@
   const footer = addElement(svg, "g", { id: "foot" });
   const header = addElement(svg, "g", { id: "head" });
   const headerBackground = addElement(header, "rect", { class: "back", x: 0, y: 0 });
-  const title = addElement(header, "text", { id: "title", class: "title", x: MARGIN, y: 25 }, meta.title);
+  const title = addElement(header, "text", { id: "title", class: "title", x: MARGIN, y: 25 }, profile.title);
   const details = addElement(header, "text",
     { id: "details", class: "details", x: MARGIN, "aria-live": "polite" });
   const searchResult = addElement(header, "text", { id: "matched", class: "matched", "aria-live": "polite" });
@@ -589,13 +654,25 @@
   let pageWidth = 0;
   let pageHeight = 0;
   let graphTop = 0;
+  let isNarrow = false; // Whether the toolbar and the search's result have lines of their own.
+  let isPrinting = false;
   let boxByNodeId = new Map();
+  let narrowRuns = [];
 
   const contentWidth = () => pageWidth - 2 * MARGIN;
+  const contentColumns = () => Math.floor(contentWidth() / CHARACTER_WIDTH);
+
+  // In a report, the graph's iframe is as tall as the graph, and the report's window scrolls.
+  const reportFrame = isStandalone ? null : frameElement;
+  const scroller = reportFrame ? parent : window;
+
+  // Returns the y coordinate of the graph that is at the top edge of the window.
+  const visibleTop = () =>
+    -svg.getBoundingClientRect().top - (reportFrame?.getBoundingClientRect().top ?? 0);
 
   function draw() {
     const container = isStandalone ? document.documentElement : svg.parentElement;
-    pageWidth = Math.max(320, container.clientWidth || innerWidth);
+    pageWidth = isPrinting ? PRINTED_WIDTH : Math.max(320, container.clientWidth || innerWidth);
     graphTop = drawHeader();
     const rows = layoutRows();
     const footerTop = graphTop + rows.length * ROW_HEIGHT + MARGIN;
@@ -612,22 +689,25 @@
   // Returns the y coordinate at which the graph starts.
   function drawHeader() {
     // If the title and the toolbar do not fit side by side, the toolbar goes below the title.
-    const isNarrow = pageWidth < Math.max(760, buttonsWidth + 400);
+    isNarrow = pageWidth < Math.max(760, buttonsWidth + 400);
     const toolbarSize = drawToolbar();
     toolbar.setAttribute("transform",
       isNarrow ? `translate(${MARGIN} 38)` : `translate(${pageWidth - MARGIN - toolbarSize.width} 9)`);
     const detailsY = isNarrow ? 58 + toolbarSize.height : 50;
     details.setAttribute("y", detailsY);
     searchResult.setAttribute("x", pageWidth - MARGIN);
-    searchResult.setAttribute("y", isNarrow ? 25 : detailsY);
-    fitText(title, meta.title, isNarrow ? contentWidth() : contentWidth() - toolbarSize.width - 2 * MARGIN);
+    const lastLineY = isNarrow ? detailsY + HEADER_LINE_HEIGHT : detailsY;
+    searchResult.setAttribute("y", lastLineY);
+    const widthOfTools = isNarrow || isPrinting ? 0 : toolbarSize.width + 2 * MARGIN;
+    fitText(title, profile.title, contentWidth() - widthOfTools);
     headerBackground.setAttribute("width", pageWidth);
-    headerBackground.setAttribute("height", detailsY + 10);
-    return detailsY + 14;
+    headerBackground.setAttribute("height", lastLineY + 10);
+    return lastLineY + 14;
   }
 
   function keepHeaderInView() {
-    if (isStandalone) header.setAttribute("transform", `translate(0 ${Math.max(0, scrollY)})`);
+    const y = Math.max(0, Math.min(visibleTop(), pageHeight - graphTop));
+    header.setAttribute("transform", `translate(0 ${y})`);
   }
 
   // Sets the text of an element in a proportional font, truncated to `maxWidth` pixels.
@@ -666,20 +746,29 @@
   }
 
   // Returns rows of { node, left, right }. The zoomed node and its ancestors get the full width.
+  // Adjacent siblings that are too narrow for boxes become one { run, left, right }. Without it, they
+  // would look like self time of their parent.
   function layoutRows() {
     const zoomed = nodes[state.zoomed];
     const pixelsPerWeight = drawnWeight(zoomed) ? contentWidth() / drawnWeight(zoomed) : 0;
     const rows = pathTo(zoomed).map((node) => [{ node, left: 0, right: contentWidth() }]);
     for (;;) {
-      const row = [];
+      let row = [];
       for (const parent of rows[rows.length - 1]) {
         let left = parent.left;
-        for (const node of parent.node.children) {
+        for (const node of parent.node?.children ?? []) {
           const right = left + drawnWeight(node) * pixelsPerWeight;
-          if (right - left >= MIN_BOX_WIDTH) row.push({ node, left, right });
+          if (right - left >= MIN_BOX_WIDTH) {
+            row.push({ node, left, right });
+          } else if (right > left) {
+            if (row.at(-1)?.run?.[0].parent !== parent.node) row.push({ run: [], left, right });
+            row.at(-1).run.push(node);
+            row.at(-1).right = right;
+          }
           left = right;
         }
       }
+      row = row.filter(({ left, right }) => right - left >= MIN_BOX_WIDTH);
       if (row.length === 0) return rows;
       rows.push(row);
     }
@@ -688,10 +777,12 @@
   function drawBoxes(rows) {
     const fragment = document.createDocumentFragment();
     boxByNodeId = new Map();
+    narrowRuns = [];
     rows.forEach((row, depth) => {
       const y = graphTop + (state.icicle ? depth : rows.length - 1 - depth) * ROW_HEIGHT;
-      for (const { node, left, right } of row) {
-        boxByNodeId.set(node.id, drawBox(fragment, node, MARGIN + left, y, right - left));
+      for (const { node, run, left, right } of row) {
+        if (run) narrowRuns.push({ run, element: drawNarrowRun(fragment, run, MARGIN + left, y, right - left) });
+        else boxByNodeId.set(node.id, drawBox(fragment, node, MARGIN + left, y, right - left));
       }
     });
     graph.replaceChildren(fragment);
@@ -706,20 +797,40 @@
     const box = addElement(parent, "g", { class: classes.join(" ") });
     box.nodeId = node.id;
 
-    const gap = fullWidth > 3 ? 0.8 : 0;
-    const width = Math.max(fullWidth - gap, 0.3);
-    addElement(box, "rect",
-      { x: x.toFixed(2), y, width: width.toFixed(2), height: ROW_HEIGHT - 1, rx: width > 6 ? 2 : 0 });
-
-    const maxLength = charactersThatFit(frame.symbol, Math.floor((width - 6) / CHARACTER_WIDTH));
-    const label = maxLength < 3 ? "" : shorten(frame.symbol, maxLength);
+    const columns = drawRectangle(box, x, y, fullWidth);
+    const label = nameWithin(frame.symbol, columns);
     if (label) {
-      const text = addElement(box, "text", { x: (x + 4).toFixed(2), y: y + 12.5 }, label);
+      const text = drawLabel(box, x, y, label);
       const source = frame.line ? `${frame.object}:${frame.line}` : frame.object;
-      const hasRoomForSource = label === frame.symbol && label.length + 2 + source.length <= maxLength;
+      const hasRoomForSource = label === frame.symbol && columnsOf(label + source) + 2 <= columns;
       if (frame.file && hasRoomForSource) addElement(text, "tspan", { class: "source", dx: 10 }, source);
     }
     return box;
+  }
+
+  function drawNarrowRun(parent, run, x, y, fullWidth) {
+    const element = addElement(parent, "g", { class: "narrow" });
+    const count = `${formatNumber(run.length)} frames`;
+    const labels = [`${count} too narrow to draw`, count];
+    const weight = run.reduce((sum, node) => sum + drawnWeight(node), 0);
+    addElement(element, "title", {}, `${labels[0]} (${formatPercent(weight, drawnWeight(nodes[0]))})`);
+    const columns = drawRectangle(element, x, y, fullWidth);
+    const label = labels.find((text) => text.length <= columns);
+    if (label) drawLabel(element, x, y, label);
+    return element;
+  }
+
+  // Returns the number of columns that the rectangle has for a label.
+  function drawRectangle(parent, x, y, fullWidth) {
+    const gap = fullWidth > 3 ? 0.8 : 0;
+    const width = Math.max(fullWidth - gap, 0.3);
+    addElement(parent, "rect",
+      { x: x.toFixed(2), y, width: width.toFixed(2), height: ROW_HEIGHT - 1, rx: width > 6 ? 2 : 0 });
+    return Math.floor((width - 6) / CHARACTER_WIDTH);
+  }
+
+  function drawLabel(parent, x, y, label) {
+    return addElement(parent, "text", { x: (x + 4).toFixed(2), y: y + 12.5 }, label);
   }
 
   function showSearchResult() {
@@ -728,8 +839,13 @@
       box.classList.toggle("hit", matches !== null && matches[id] === 1);
       box.classList.toggle("miss", matches !== null && matches[id] === 0);
     }
+    for (const { run, element } of narrowRuns) {
+      const hasMatch = (node) => matches[node.id] || search.visibleWeights[node.id];
+      const isBelowMatch = () => pathTo(run[0].parent).some((node) => matches[node.id]);
+      element.classList.toggle("hit", matches !== null && run.some(hasMatch) && !isBelowMatch());
+    }
     if (isInvalid) searchResult.textContent = "invalid regular expression";
-    else if (matches) searchResult.textContent = matchedText();
+    else if (matches) searchResult.textContent = matchedText(contentColumns() / (isNarrow ? 1 : 2));
     else searchResult.textContent = "";
     searchResult.classList.toggle("invalid", isInvalid);
     searchInput.classList.toggle("invalid", isInvalid);
@@ -779,24 +895,31 @@
   function describe(node) {
     const frame = frames[node.frame];
     const source = joinParts([KIND_NAMES[frame.kind], formatLocation(frame)]);
-    return [...(diff ? describeChanges(node) : describeWeights(node)), source];
+    return [...(diff ? describeChanges(node) : describeWeights(node)), source].filter(Boolean);
   }
 
+  // Unlike a function's own self time, that of a box includes the callees that are hidden.
+  const selfLabel = (node) => (node.hasHiddenCallees ? "self and hidden callees" : "self");
+
+  // In a reversed graph, stacks end at their outermost caller, so no box has self time.
   function describeChanges(node) {
+    const total = describeChange(node.totalBefore, node.total);
+    if (state.reverse) return total;
     const hasSelfWeight = node.self || node.selfBefore;
     const selfLines = hasSelfWeight ? describeChange(node.selfBefore, node.self) : ["0"];
-    return [...describeChange(node.totalBefore, node.total), ...selfLines.map((line) => `self ${line}`)];
+    return [...total, ...selfLines.map((line) => `${selfLabel(node)} ${line}`)];
   }
 
   function describeWeights(node) {
     const rootTotal = nodes[0].total;
     const zoomed = nodes[state.zoomed];
-    const total = [formatWeight(node.total), `${formatPercent(node.total, rootTotal)} of all`];
+    const total = [formatWeights(node.total), `${formatPercent(node.total, rootTotal)} of ${ALL}`];
     if (state.zoomed && node.depth > zoomed.depth) {
       const zoomedName = shorten(frames[zoomed.frame].symbol, 32);
       total.push(`${formatPercent(node.total, zoomed.total)} of ${zoomedName}`);
     }
-    const self = [`self ${formatWeight(node.self)}`, `${formatPercent(node.self, rootTotal)} of all`];
+    const self = state.reverse ? []
+      : [`${selfLabel(node)} ${formatWeights(node.self)}`, `${formatPercent(node.self, rootTotal)} of ${ALL}`];
     if (node.depth > 1) self.push(`total is ${formatPercent(node.total, node.parent.total)} of its parent`);
     return [joinParts(total), joinParts(self)];
   }
@@ -817,38 +940,42 @@
   }
 
   function showDetails(node) {
-    const maxLength = Math.floor(contentWidth() / CHARACTER_WIDTH);
+    const isBesideResult = !isNarrow && searchResult.textContent !== "";
+    const columns = contentColumns() - (isBesideResult ? searchResult.textContent.length + 2 : 0);
     if (node.parent === null) {
-      const summary = profile.notes[0]; // The footer shows it in full.
-      details.textContent = summary.length > maxLength ? `${summary.slice(0, maxLength - 1)}…` : summary;
+      details.textContent = truncate(profile.notes[0], columns); // The footer shows it in full.
       return;
     }
     const weights = ` · ${describe(node)[0]}`;
-    const nameLength = Math.max(8, maxLength - searchResult.textContent.length - 2 - weights.length);
+    const name = nameWithin(frames[node.frame].symbol, Math.max(8, columns - columnsOf(weights)));
     details.textContent = "";
     // The name has its own element, so that a right-to-left name does not reorder the numbers.
-    addElement(details, "tspan", { class: "subject" }, shorten(frames[node.frame].symbol, nameLength));
-    details.append(weights);
+    addElement(details, "tspan", { class: "subject" }, name);
+    // Parts are dropped whole, because a truncated number would be a wrong one.
+    const parts = weights.split(" · ");
+    while (columnsOf(name + parts.join(" · ")) > columns && parts.length > 1) parts.pop();
+    details.append(parts.join(" · "));
   }
 
   const TOOLTIP_LINE_HEIGHT = 17;
   const MAX_TOOLTIP_NAME_LINES = 6;
 
   function showTooltip(node, event) {
-    const maxLength = Math.max(20, Math.min(92, Math.floor((pageWidth - 40) / CHARACTER_WIDTH)));
-    const name = frames[node.frame].symbol.slice(0, MAX_TOOLTIP_NAME_LINES * maxLength);
+    const columns = Math.max(20, Math.min(92, Math.floor((pageWidth - 40) / CHARACTER_WIDTH)));
     const lines = [];
-    for (let start = 0; start < name.length; start += maxLength) {
-      lines.push({ text: name.slice(start, start + maxLength), cssClass: "name" });
+    for (let name = frames[node.frame].symbol; name && lines.length < MAX_TOOLTIP_NAME_LINES;) {
+      const length = lengthThatFits(name, columns);
+      lines.push({ text: name.slice(0, length), cssClass: "name" });
+      name = name.slice(length);
     }
-    for (const text of describe(node).flatMap((line) => wrap(line, maxLength))) {
+    for (const text of describe(node).flatMap((line) => wrap(line, columns))) {
       lines.push({ text, cssClass: "" });
     }
     tooltipText.replaceChildren();
     lines.forEach(({ text, cssClass }, index) => {
       addElement(tooltipText, "tspan", { x: 10, y: 19 + index * TOOLTIP_LINE_HEIGHT, class: cssClass }, text);
     });
-    const width = Math.max(...lines.map((line) => line.text.length)) * CHARACTER_WIDTH + 22;
+    const width = tooltipText.getBBox().width + 22;
     const height = lines.length * TOOLTIP_LINE_HEIGHT + 12;
     tooltipBackground.setAttribute("width", width);
     tooltipBackground.setAttribute("height", height);
@@ -857,7 +984,7 @@
     const bounds = svg.getBoundingClientRect();
     const pointerX = event.clientX - bounds.left;
     const pointerY = event.clientY - bounds.top;
-    const visibleBottom = isStandalone ? scrollY + innerHeight : pageHeight;
+    const visibleBottom = Math.min(visibleTop() + scroller.innerHeight, bounds.height);
     const fitsBelow = pointerY + 18 + height <= visibleBottom - 4;
     const x = Math.min(pointerX + 14, pageWidth - width - 6);
     const y = fitsBelow ? pointerY + 18 : pointerY - height - 10;
@@ -930,7 +1057,7 @@
     state.selected = state.zoomed || NO_NODE;
     runSearch();
     draw();
-    scrollIntoView(nodes[state.zoomed]);
+    if (isStandalone) scrollIntoView(nodes[state.zoomed]);
   }
 
   // ---- Actions ----
@@ -967,11 +1094,12 @@
   }
 
   function scrollIntoView(node) {
-    if (!isStandalone || !boxByNodeId.has(node.id)) return;
+    if (!boxByNodeId.has(node.id)) return;
     const y = Number(boxByNodeId.get(node.id).firstChild.getAttribute("y"));
-    const isVisible = y >= scrollY + graphTop && y + ROW_HEIGHT <= scrollY + innerHeight;
+    const top = visibleTop();
+    const isVisible = y >= top + graphTop && y + ROW_HEIGHT <= top + scroller.innerHeight;
     if (isVisible) return;
-    scrollTo(0, Math.max(0, state.icicle ? y - graphTop : y + 4 * ROW_HEIGHT - innerHeight));
+    scroller.scrollBy(0, (state.icicle ? y - graphTop : y + 4 * ROW_HEIGHT - scroller.innerHeight) - top);
   }
 
   function select(node) {
@@ -1093,7 +1221,8 @@
   graph.addEventListener("mouseleave", () => hover(NO_NODE));
   graph.addEventListener("click", (event) => {
     const id = nodeIdAt(event);
-    if (id !== NO_NODE) zoomTo(nodes[id]);
+    // The first click of a double-click has zoomed, which may have put another box under the pointer.
+    if (id !== NO_NODE && event.detail < 2) zoomTo(nodes[id]);
   });
 
   let pendingRedraw = 0;
@@ -1101,9 +1230,16 @@
     cancelAnimationFrame(pendingRedraw);
     pendingRedraw = requestAnimationFrame(draw);
   });
-  addEventListener("scroll", keepHeaderInView, { passive: true });
+  scroller.addEventListener("scroll", keepHeaderInView, { passive: true });
   addEventListener("popstate", restoreFromUrl);
   systemDark.addEventListener("change", draw);
+  // A browser does not report the paper's width, and a graph in a closed section has no width at all.
+  for (const type of reportFrame ? ["beforeprint", "afterprint"] : []) {
+    scroller.addEventListener(type, () => {
+      isPrinting = type === "beforeprint";
+      draw();
+    });
+  }
 
   restoreFromUrl();
   // A flamegraph is read from its root, so a tall one opens at the bottom.

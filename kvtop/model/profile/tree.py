@@ -17,6 +17,7 @@ not share with the previous one.
 from __future__ import annotations
 
 from array import array
+from collections import defaultdict
 from collections.abc import Mapping
 from functools import cached_property
 from itertools import accumulate, repeat
@@ -66,6 +67,8 @@ class CallTree(Struct, dict=True):
     depth: list[int]
     self_weight: list[int]
     total: list[int]
+    leaves: dict[str, dict[int, int]]
+    """The node at which each stack ends, by group name and stack ID."""
 
     def __len__(self) -> int:
         return len(self.frame)
@@ -131,29 +134,31 @@ def call_tree(groups: Groups, table: StackTable, reverse: bool = False) -> CallT
     encoded = "".join(map(character_by_id.__getitem__, frame_ids))
 
     stack_ends = accumulate(len(stack) // frame_ids.itemsize for stack in packed_stacks)
-    paths: list[tuple[str, int]] = []
+    paths: list[tuple[str, int, str, int]] = []
     start = 0
     for name, counts in groups.items():
         prefix = characters[group_frames[name]] if name else ""
-        for weight, end in zip(counts.values(), stack_ends, strict=False):
+        for (stack, weight), end in zip(counts.items(), stack_ends, strict=False):
             path = encoded[start:end]
             start = end
-            paths.append((prefix + (path[::-1] if reverse else path), weight))
+            paths.append((prefix + (path[::-1] if reverse else path), weight, name, stack))
     paths.sort()
     return _tree_from_paths([*frames, ROOT_FRAME], paths)
 
 
-def _tree_from_paths(frames: list[Frame], paths: list[tuple[str, int]]) -> CallTree:
-    """Build a tree from sorted (path, weight) pairs.
+def _tree_from_paths(frames: list[Frame], paths: list[tuple[str, int, str, int]]) -> CallTree:
+    """Build a tree from sorted (path, weight, group name, stack ID) tuples.
 
     A path encodes a stack as a string, in which each code point is an index into ``frames``.
     """
     new_nodes: list[str] = []
     depths, self_weights = [0], [0]
     previous = ""
-    for path, weight in paths:
+    leaves = defaultdict[str, dict[int, int]](dict)
+    for path, weight, group, stack in paths:
         if path == previous:
             self_weights[-1] += weight
+            leaves[group][stack] = len(self_weights) - 1
             continue
         length = len(path)
         callers = path[:-1]
@@ -166,10 +171,12 @@ def _tree_from_paths(frames: list[Frame], paths: list[tuple[str, int]]) -> CallT
             new_nodes.append(path[shared:])
             depths += range(shared + 1, length + 1)
             self_weights += repeat(0, length - shared - 1)
+        leaves[group][stack] = len(self_weights)
         self_weights.append(weight)
         previous = path
     frame_indexes = [len(frames) - 1, *map(ord, "".join(new_nodes))]
-    return CallTree(frames, frame_indexes, depths, self_weights, _totals(depths, self_weights))
+    totals = _totals(depths, self_weights)
+    return CallTree(frames, frame_indexes, depths, self_weights, totals, dict(leaves))
 
 
 def _totals(depths: list[int], self_weights: list[int]) -> list[int]:
