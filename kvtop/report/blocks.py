@@ -8,12 +8,14 @@ from statistics import median
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
+from msgspec.structs import replace
 
+from kvtop.report.tables.rests import with_rests
 from kvtop.util.formatting import listing
 from kvtop.util.wrapping import wrap_text
 
 if TYPE_CHECKING:
-    from kvtop.diagnosis.model import Diagnosis, OutlineRow
+    from kvtop.diagnosis.model import Diagnosis, Finding, OutlineRow
 
 _MIN_WIDTH_OF_ROW = 20
 _WIDTH_IN_DOCUMENT = 120
@@ -68,14 +70,23 @@ class Tree(Struct, frozen=True):
 
     def lines(self, width: int = _WIDTH_IN_DOCUMENT) -> list[str]:
         """Return the tree as text lines, wrapping long rows beside the branch characters."""
-        amounts = max((len(row.amount) for row in self.rows), default=0)
         lines = []
-        for row in self.rows:
-            first = f"  {row.amount:>{amounts}}  {row.branch}"
-            later = f"  {'':>{amounts}}  {row.branch.replace('├', '│').replace('└', ' ')}  "
-            room = max(width, len(later) + _MIN_WIDTH_OF_ROW)
-            lines += wrap_text(row.text, room, first, later)
+        for first, later, text in self.prefixed_rows:
+            lines += wrap_text(text, max(width, len(later) + _MIN_WIDTH_OF_ROW), first, later)
         return lines
+
+    @property
+    def prefixed_rows(self) -> list[tuple[str, str, str]]:
+        """For each row, the prefix of its first line, the prefix of further lines, and its text."""
+        amounts = max((len(row.amount) for row in self.rows), default=0)
+        return [
+            (
+                f"  {row.amount:>{amounts}}  {row.branch}",
+                f"  {'':>{amounts}}  {row.branch.replace('├', '│').replace('└', ' ')}  ",
+                row.text,
+            )
+            for row in self.rows
+        ]
 
 
 class CellStyle(StrEnum):
@@ -114,6 +125,12 @@ class Table(Struct, frozen=True):
     columns: Sequence[Column]
     rows: Sequence[Sequence[str]]
     caption: str = ""
+
+    @property
+    def starts_with_numbers(self) -> bool:
+        """Whether each row has its numbers first, and the name that they belong to last."""
+        is_number = [column.style is CellStyle.NUMBER for column in self.columns]
+        return is_number[:1] == [True] and not is_number[-1]
 
 
 class Line(Struct, frozen=True):
@@ -230,6 +247,14 @@ class Report(Struct, frozen=True):
     """
 
     @property
+    def shown_findings(self) -> list[Finding]:
+        """The findings to show, with the rows that make their outlines add up."""
+        return [
+            replace(finding, outline=with_rests(finding.outline))
+            for finding in self.diagnosis.shown
+        ]
+
+    @property
     def open_sections(self) -> list[Section]:
         """The expanded sections, which follow the recommendations."""
         return [section for section in self.sections if not section.collapsed]
@@ -264,9 +289,9 @@ class Report(Struct, frozen=True):
         if self.diagnosis.findings:
             return "No specific fix is known. Start with the first finding above."
         if self.hotspot:
-            return f"The diagnosis found no problem. To save CPU time, start here: {self.hotspot}."
+            return f"To save CPU time, start here: {self.hotspot}."
         if self.diagnosis.summary is not None:
-            return "None: the diagnosis found no problem."
+            return "None. The diagnosis above says where the time goes."
         return f"None. {self.no_findings_text}"
 
 

@@ -156,6 +156,8 @@ def _subtitle(source: ReportInput) -> str:
 
 def _caveats(source: ReportInput) -> list[str]:
     caveats = [f"{note}." for note in source.notes]
+    if source.profile.meta.filter:
+        caveats.append(f"This report covers {source.profile.meta.filter}.")
     if source.fleet is not None:
         if not source.profile.counts:
             caveats.append("No samples were pushed, so there are no functions or flamegraphs.")

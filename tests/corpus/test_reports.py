@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
-from itertools import product
 from math import inf
 
 import pytest
 from msgspec.structs import replace
 
-from corpus.case import read_cases
+from corpus.case import RECORDINGS, read_cases
 from kvtop.analysis.threads.run_queue import run_queue_table
 from kvtop.cli.report_input import open_input
 from kvtop.config.settings import Config
@@ -23,6 +21,7 @@ from kvtop.report.once.model import RunReport
 from kvtop.report.once.text import format_report
 from kvtop.report.tables.trace_tables import merged
 from kvtop.session.replay import ReplaySession
+from tests.corpus.contradictions import contradictions, misordered_rows
 
 pytestmark = pytest.mark.live
 
@@ -31,9 +30,6 @@ MAX_LINES_BY_WIDTH = {80: 45, 100: 40}
 """Text is never wider than 100 columns. In 80, the long names of Java wrap many times."""
 TABLE_HEADING = re.compile(r"^ *(?:REQ/S|MAX|MEAN|NODE|SERVICE|SELF|WALL TIME|WHEN IT RAN)\b", re.M)
 SAMPLES_OF_FUNCTION = re.compile(r"^ *[\d.]+% +[\d.]+% +([\d,]+)  ", re.M)
-MEANS = "Mean", "Mean CPU", "p50"
-MAXIMA = "Max", "Peak CPU"
-UNITS = {"%": 0.01, "ns": 1e-9, "µs": 1e-6, "ms": 1e-3, "s": 1, "min": 60}
 ROUNDING_SECONDS = 1e-9
 
 
@@ -77,28 +73,13 @@ async def test_the_table_suits_the_target_and_full_adds_others(name: str, headin
     assert len(TABLE_HEADING.findall(format_report(report, is_full=True))) > 1
 
 
-def value_of(cell: str) -> float | None:
-    match = re.fullmatch(r"([\d,.]+) ?(\S+)", cell)
-    return float(match[1].replace(",", "")) * UNITS[match[2]] if match else None
-
-
-def means_above_maximum(table: Table) -> Iterator[str]:
-    for row in table.rows:
-        cells = dict(zip((column.heading for column in table.columns), row, strict=True))
-        for headings in product(MEANS, MAXIMA):
-            mean, maximum = (value_of(cells.get(heading, "")) for heading in headings)
-            if mean is not None and maximum is not None and mean > maximum:
-                yield " | ".join(row)
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
-def test_a_mean_never_exceeds_its_maximum(name: str) -> None:
+def test_a_report_does_not_contradict_itself(name: str) -> None:
     source = open_input(str(CASES[name].recording))
-    sections = compose(source, with_flamegraphs=False).sections
+    report = compose(source, with_flamegraphs=False)
 
-    tables = [block for section in sections for block in section.blocks if isinstance(block, Table)]
-    assert [row for table in tables for row in means_above_maximum(table)] == []
+    assert list(contradictions(source, report)) == []
     # A report has only the threads that waited most, but another run could put any of them there.
     assert source.recorded is not None
     queue = run_queue_table(source.recorded.state, source.recorded.start, source.recorded.end)
@@ -125,4 +106,22 @@ def test_a_mean_that_is_planted_in_a_report_is_found(
     row = list(table.rows[0])
     row[table.columns.index(columns[0])] = planted
 
-    assert list(means_above_maximum(replace(table, rows=[row]))) == [" | ".join(row)]
+    assert list(misordered_rows(replace(table, rows=[row]))) == [" | ".join(row)]
+
+
+@pytest.mark.parametrize("name", ["n-plus-one", "demo", "marked.baseline"])
+def test_reports_of_a_server_a_cluster_and_a_command_are_consistent(name: str) -> None:
+    source = open_input(str(RECORDINGS / f"{name}.kvtop"))
+
+    assert list(contradictions(source, compose(source, with_flamegraphs=False))) == []
+
+
+def test_the_diagnosis_and_the_endpoints_divide_a_stalled_put_alike() -> None:
+    report = compose(open_input(str(CASES["demo-hotspot"].recording)), with_flamegraphs=False)
+    [endpoints] = (section for section in report.sections if section.id == "endpoints")
+    tables = (block for block in endpoints.blocks if isinstance(block, Table))
+    put = next(table for table in tables if table.caption.startswith("Time per request (Put"))
+
+    in_diagnosis = [row.amount for row in report.shown_findings[0].outline if row.depth <= 1]
+    in_endpoints = [mean for mean, _, text in put.rows if text[0].isalpha()]
+    assert sorted(in_diagnosis) == sorted(in_endpoints)

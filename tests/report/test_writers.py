@@ -234,7 +234,8 @@ def test_a_finding_without_a_known_cure_gets_no_recommendation() -> None:
 @pytest.mark.parametrize("write", [page_text, write_markdown])
 def test_a_healthy_program_gets_no_recommendation(write: Callable[[Report], str]) -> None:
     summary = Finding("idle", Kind.SUMMARY, Severity.INFO, "Mostly idle")
-    assert "found no problem" in text_before_sections(write, Diagnosis(summary=summary))
+    text = text_before_sections(write, Diagnosis(summary=summary))
+    assert "None. The diagnosis above says where the time goes." in text
 
 
 def test_a_healthy_program_is_pointed_to_its_hottest_function(tmp_path: Path) -> None:

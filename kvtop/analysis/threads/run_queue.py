@@ -50,6 +50,7 @@ def _rows(state: RunState, process: ProcessTotals, start: float, end: float) -> 
         if not thread.cpu_demand_seconds:
             continue
         readings = readings_by_tid[thread.tid]
+        intervals = timeline.intervals(thread.tid, start, end)
         yield QueueRow(
             process.pid,
             thread.tid,
@@ -57,21 +58,22 @@ def _rows(state: RunState, process: ProcessTotals, start: float, end: float) -> 
             sum(counters.timeslices for counters in readings),
             thread.cpu_seconds,
             thread.run_queue_seconds,
-            _longest_delay(timeline.intervals(thread.tid, start, end), readings),
+            _longest_delay(intervals, readings, thread.run_queue_seconds),
             sum(counters.run_queue_seconds for counters in readings),
         )
 
 
 def _longest_delay(
-    intervals: Iterable[ThreadInterval], readings: Iterable[ThreadActivity]
+    intervals: Iterable[ThreadInterval], readings: Iterable[ThreadActivity], total: float
 ) -> float | None:
     """Return the longest known run-queue delay, or None if no delay was traced.
 
     The tracer misses delays before it loads and while it is paused, so the schedstat counters
     supply a lower bound. If they rose by 9 ms over 3 timeslices, one delay lasted at least 3 ms.
+    A traced delay may have begun before the time range, so it is limited to the range's ``total``.
     """
     traced = max((interval.longest_delay for interval in intervals), default=0.0)
     if not traced:
         return None
     counted = (counters.run_queue_seconds / counters.timeslices for counters in readings)
-    return max([traced, *counted])
+    return max([min(traced, total), *counted])

@@ -5,8 +5,9 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from kvtop.analysis.profiles import Measure
+from kvtop.formats.model import flamegraph_split
 from kvtop.formats.svg.write import SvgView, write_svg
-from kvtop.model.profile.model import ProfileMeta, Split
+from kvtop.model.profile.model import ProfileMeta
 from kvtop.model.profile.scope import to_milliseconds
 from kvtop.model.profile.tree import Groups
 from kvtop.report.blocks import Block, EmbeddedSvg
@@ -25,14 +26,16 @@ def on_cpu(source: ReportInput) -> list[Block]:
     """Return the on-CPU flamegraph."""
     if not source.profile.counts:
         return []
-    return [_on_cpu(source, "On-CPU", source.profile.positive_groups(Split.COMMAND))]
+    return [
+        _on_cpu(source, "On-CPU", source.profile.positive_groups(flamegraph_split(source.profile)))
+    ]
 
 
 def others(source: ReportInput) -> list[Block]:
     """Return the flamegraphs that follow the main one: native stacks (if different) and off-CPU."""
     if not source.native.counts or source.native.counts == source.profile.counts:
         return _off_cpu(source)
-    groups = source.native.positive_groups(Split.COMMAND)
+    groups = source.native.positive_groups(flamegraph_split(source.profile))
     return [_on_cpu(source, "On-CPU: native and kernel frames", groups), *_off_cpu(source)]
 
 
@@ -46,7 +49,7 @@ def _on_cpu(source: ReportInput, title: str, groups: Groups) -> EmbeddedSvg:
 def _off_cpu(source: ReportInput) -> list[Block]:
     if source.recorded is None:
         return []
-    nanoseconds = source.recorded.profile(Measure.WAIT).groups(Split.COMMAND)
+    nanoseconds = source.recorded.profile(Measure.WAIT).groups(flamegraph_split(source.profile))
     milliseconds = {name: to_milliseconds(counts) for name, counts in nanoseconds.items()}
     groups = {name: counts for name, counts in milliseconds.items() if counts}
     if not groups:

@@ -16,7 +16,7 @@ from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.profile.stacks import merge_counts
 from kvtop.model.profile.tree import Groups
 from kvtop.model.state.run_state import RunState
-from kvtop.report.blocks import Section, Table, Text
+from kvtop.report.blocks import Block, Section, Table, Text
 from kvtop.report.inputs import ReportInput
 from kvtop.report.tables.functions import (
     function_table,
@@ -30,6 +30,11 @@ _MAX_FUNCTIONS = 15
 _MIN_PROCESS_SHARE = 0.05
 """A process needs this fraction of the profile to get its own function table."""
 _MAX_PROCESS_TABLES = 8
+_SAME_SELF_TIME = "Self time includes library, runtime and kernel code, as under Hot functions."
+_OWN_SELF_TIME = (
+    "In this table, self time is only a function's own code. The library, runtime and kernel "
+    "functions that it calls have their own rows."
+)
 _ROLE_GROUPS = {
     "nodes": frozenset((Role.LEADER, Role.FOLLOWER, Role.CANDIDATE, Role.UNKNOWN)),
     "leader": frozenset((Role.LEADER,)),
@@ -48,9 +53,13 @@ def function_sections(source: ReportInput) -> list[Section]:
     if source.samples_per_weight:
         note += " ± is the sampling error of self time, at 95% confidence."
     main, *others = _tables(source)
+    more: list[Block] = [*others, Text(_SAME_SELF_TIME, muted=True)] if others else []
+    symbols = _symbol_table(source)
+    if symbols.rows and symbols.rows != main.rows:
+        more += [symbols, Text(_OWN_SELF_TIME, muted=True)]
     return [
         Section("functions", "Hot functions", [main, Text(note, muted=True)], collapsed=False),
-        Section("more-functions", "More functions", others),
+        Section("more-functions", "More functions", more),
     ]
 
 
@@ -62,13 +71,13 @@ def _tables(source: ReportInput) -> list[Table]:
             functions = SourceLocator(source.recorded.state).locate(functions, counts)
         total, independent = sum(counts.values()), independent_share(source.profile)
         tables.append(_function_table(source, name, functions, total, independent))
+    return tables
+
+
+def _symbol_table(source: ReportInput) -> Table:
     counts = merge_counts(source.native.positive_groups(Split.NONE).values())
     name = "with libraries, kernel and runtime"
-    symbols = listed_symbols(source.table, counts)
-    everything = _function_table(source, name, symbols, sum(counts.values()))
-    if everything.rows and everything.rows != tables[0].rows:
-        tables.append(everything)
-    return tables
+    return _function_table(source, name, listed_symbols(source.table, counts), sum(counts.values()))
 
 
 def _groups_to_show(source: ReportInput) -> Groups:

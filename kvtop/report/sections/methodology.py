@@ -25,7 +25,7 @@ def methodology_blocks(source: ReportInput) -> list[Block]:
         return [Text(sentence) for sentence in _describe_profile(source)]
     state = recorded.state
     blocks: list[Block] = [Text(sentence) for sentence in _describe_sampling(source, state)]
-    if (traffic := served_traffic(state)) is not None:
+    if (traffic := served_traffic(state)) is not None and not traffic.is_from_clients:
         blocks.append(Text(_describe_request_tracing(traffic)))
     if state.pipeline is not None and state.pipeline.stack_issues:
         blocks.append(_stack_issue_table(state, state.pipeline))
@@ -124,7 +124,7 @@ def _lost_share(state: RunState) -> str:
 
 def _stack_issue_table(state: RunState, stats: PipelineStats) -> Table:
     rows = []
-    for issue in stats.stack_issues[:_MAX_STACK_ISSUES]:
+    for issue in [issue for issue in stats.stack_issues if issue.samples > 0][:_MAX_STACK_ISSUES]:
         share = percent_text(issue.samples / (stats.samples or 1))
         if issue.kind is StackIssueKind.LOST:
             share = f"{_lost_share(state)} of records"

@@ -162,6 +162,7 @@ def operation_rows(
                 _seconds(lines[0], path) if len(lines) > 1 else None,
                 is_rest=path == (Phase.REPLICATION, None),
                 state=line.state,
+                stall=blamed if path == (blamed,) else None,
             )
         )
     return tuple(rows)
@@ -262,7 +263,10 @@ def _total_texts(store: StoreState, columns: Sequence[StoreTimes], is_tail: bool
     last = columns[-1]
     mean = f"mean {last.route.name}"
     if is_tail:
-        return [f"mean of the {slowest_text(last.table.slowest_share)}"]
+        tail = f"mean of the {slowest_text(last.table.slowest_share)}"
+        if store.comparison is None:
+            return [tail]
+        return [f"{tail} {'since' if store.times else 'before'} {store.comparison.cause}", tail]
     if store.comparison is None:
         return [mean]
     if store.times is None:
