@@ -30,8 +30,7 @@ class ClientLoad(Struct, frozen=True):
     """The total length of the reporting intervals that these numbers cover."""
     operations: int
     errors: int
-    """The number of failed operations. For a traced server, this counts abandoned requests instead
-    of error responses."""
+    """The number of failures that clients or the kernel saw. See also `failed_operations`."""
     reads: int
     writes: int
     min_rate: float
@@ -83,6 +82,18 @@ def client_totals(state: RunState, start: float = -inf, end: float = inf) -> Cli
         worst_p99=worst.p99,
         worst_at=None if worst.p99 is None else worst.time,
     )
+
+
+def failed_operations(state: RunState, start: float = -inf, end: float = inf) -> int | None:
+    """Return how many operations of a store failed in a range, or None if nobody counts them.
+
+    The count is that of kvtop's own clients, or else that of the nodes.
+    """
+    intervals = state.throughput.intervals
+    if any(stats.clients for stats in intervals):
+        return sum(stats.errors for stats in intervals if start < stats.time <= end)
+    failures = state.cluster.failures.values()
+    return round(sum(total.known(start, end)[0] for total in failures)) if failures else None
 
 
 def fdatasync_p99(

@@ -16,6 +16,7 @@ from kvtop.config.values import TimeOfDay
 from kvtop.formats.detect import GZIP_MAGIC, HEAD_SIZE, is_recording
 from kvtop.formats.model import ProfileError, ReadOptions, SampleSink
 from kvtop.formats.read import STDIN, OpenInput, open_profile
+from kvtop.formats.recording.directory import open_recordings
 from kvtop.formats.recording.files import recordings_in
 from kvtop.formats.recording.meta import RecordingError
 from kvtop.formats.recording.reader import Recording
@@ -60,17 +61,17 @@ def load_profile(
         return profile
     if is_url(name):
         raise ProfileError("kvtop does not download profiles; pipe one in: curl -fsS URL | kvtop -")
-    return open_profile(locate(name).name, options, sink, needs_samples, opened)
+    return open_profile(name, options, sink, needs_samples, opened)
 
 
-def open_recording(location: LocatedInput, purpose: str) -> Recording:
-    """Open an input as a kvtop recording. Raises UsageError.
+def open_recording(name: str, purpose: str) -> Recording:
+    """Open a recording, or all recordings of a directory. Raises UsageError.
 
     ``purpose`` completes the error message, as in "a replay".
     """
-    if location.name == STDIN or is_url(location.name):
+    if name == STDIN or is_url(name):
         raise ProfileError(f"{purpose} needs a kvtop recording; pass its FILE.")
-    return Recording.open(location.name)
+    return open_recordings(name)
 
 
 def is_recording_input(name: str) -> bool:
@@ -104,7 +105,7 @@ def is_directory(name: str) -> bool:
 
 
 def locate(name: str, at: TimeOfDay | None = None) -> LocatedInput:
-    """Resolve a directory to the recording that covers time ``at``, by default the newest one.
+    """Choose the recording of a directory to replay: the one at time ``at``, or the newest.
 
     Only headers are read. A time of day such as 03:12 means its last occurrence before the newest
     recording ends.

@@ -9,7 +9,7 @@ from pathlib import Path
 from kvtop.cli.file_guard import check_outputs, named_outputs
 from kvtop.cli.input_limits import with_input_limits
 from kvtop.cli.inputs import add_input_arguments, load_input, reject_filters_of_recording
-from kvtop.cli.loader import is_directory, locate
+from kvtop.cli.loader import is_directory
 from kvtop.cli.outputs import add_output_arguments, formats_by_path, write_files
 from kvtop.cli.streams import STDOUT
 from kvtop.formats.detect import INPUT_FORMATS_HELP
@@ -61,7 +61,7 @@ def _named_after_input(arguments: argparse.Namespace) -> str:
     if is_clickhouse_url(name):
         stem = "fleet"
     elif is_directory(name):
-        stem = Path(locate(name).name).stem
+        stem = Path(name).resolve().name or "watch"
     else:
         stem = name.removesuffix(Path(name).suffix)
     return str(unused_path(Path(stem), suffix))

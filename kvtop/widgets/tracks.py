@@ -39,7 +39,8 @@ def throughput(state: RunState, start: float) -> Track:
     """Return the chart track of operations per second, or of a server's responses per second."""
     name = "ops/s" if state.throughput.has_latencies else "commits/s"
     if state.requests.are_seen_by_kernel:
-        name = "req/s"
+        served = state.requests.served.items
+        name = "measurable req/s" if served and served[-1].multiplexed else "req/s"
     rate = partial(rates.combined_rate, state, {"": state.throughput.operations})
     return Track(name, rate_text, state.throughput.rate.since(start), rate_between=rate)
 

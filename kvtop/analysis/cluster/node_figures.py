@@ -20,11 +20,13 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from enum import StrEnum
 from itertools import takewhile
+from math import inf
 from statistics import fmean, median
 
 from msgspec import Struct
+from msgspec.structs import replace
 
-from kvtop.analysis.rates import own_cpu_cores
+from kvtop.analysis.rates import combined_rate, own_cpu_cores
 from kvtop.analysis.requests.routes import served_traffic
 from kvtop.model.events import (
     KernelState,
@@ -212,11 +214,22 @@ def shows_figures(state: RunState) -> bool:
     return not state.info.starts_load or bool(state.cluster.probes)
 
 
-def figures_by_node(state: RunState) -> dict[str, NodeFigures]:
-    """Return each node's recent rates and latencies, or {} if `shows_figures` is false."""
-    if not shows_figures(state):
-        return {}
-    return {name: node_figures(state, name, state.newest) for name in sorted(state.cluster.nodes)}
+def figures_by_node(state: RunState, start: float = -inf) -> dict[str, NodeFigures]:
+    """Return each node's figures for a report, or {} if `shows_figures` is false.
+
+    The requests and the CPU use cover the time since ``start``, so that they add up to the report's
+    totals. The other figures are recent.
+    """
+    figures = {}
+    for name in sorted(state.cluster.nodes) if shows_figures(state) else ():
+        recent, requests = node_figures(state, name, state.newest), state.cluster.requests.get(name)
+        cores = own_cpu_cores(state, name, start) if name in state.targets else None
+        figures[name] = replace(
+            recent,
+            request_rate=combined_rate(state, {name: requests}, start) if requests else None,
+            cpu_cores=recent.cpu_cores if cores is None else cores,
+        )
+    return figures
 
 
 def halves(state: RunState, name: str, end: float) -> tuple[NodeFigures, NodeFigures]:

@@ -120,7 +120,7 @@ def read_samples(state: RunState, pid: int, span: Span) -> defaultdict[int, Thre
         if "clock" in origin.event:
             threads[origin.tid].cpu_seconds += period / 1e9
         elif frequency:
-            threads[origin.tid].cpu_seconds += 1 / frequency
+            threads[origin.tid].cpu_seconds += state.ring.thinning / frequency
 
     horizon = span.end + MAX_SECONDS_PER_SAMPLE
     rows = list(state.runtime_samples.rows(pid, span.start, horizon))

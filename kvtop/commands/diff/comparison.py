@@ -7,8 +7,10 @@ from collections.abc import Iterator, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
+from kvtop.commands.diff.bounds import UNSEEN_STATUS
 from kvtop.commands.diff.conclusion import Conclusion, conclude
 from kvtop.commands.diff.culprit import find_culprit
+from kvtop.commands.diff.diagnosed_cause import warnings_only_in
 from kvtop.commands.diff.fail_on import GateCondition
 from kvtop.commands.diff.functions import (
     Basis,
@@ -20,10 +22,11 @@ from kvtop.commands.diff.functions import (
 from kvtop.commands.diff.gate import Gate, GateStatus, Verdict
 from kvtop.commands.diff.judge import Judge, changes_of_work, is_explained_by_host
 from kvtop.commands.diff.metrics import Judgment, MetricChange, metric_changes
-from kvtop.commands.diff.model import Pair
+from kvtop.commands.diff.model import FAILED, Pair
 from kvtop.commands.diff.routes import RouteChange, route_changes, route_notes
 from kvtop.commands.diff.run_time import RunTimeChange, run_time_change, with_evidence_of_work
 from kvtop.config.settings import UsageError
+from kvtop.diagnosis.model import Finding
 from kvtop.model.profile.diff import Noise
 from kvtop.model.profile.statistics import DEFAULT_CONFIDENCE
 
@@ -53,6 +56,8 @@ class Comparison(Struct, frozen=True):
     routes: tuple[RouteChange, ...]
     """The routes that changed significantly, worst first."""
     verdicts: tuple[Verdict, ...]
+    own_warnings: tuple[Sequence[Finding], Sequence[Finding]]
+    """The warnings that only the old side has, and those that only the new side has."""
     notes: tuple[str, ...]
     """Caveats, as sentences without a final period."""
 
@@ -120,6 +125,7 @@ def compare(
         functions=tuple(functions),
         routes=tuple(routes),
         verdicts=tuple(verdicts),
+        own_warnings=(warnings_only_in(*pair.sides), warnings_only_in(*pair.sides[::-1])),
         notes=(
             *_input_notes(pair),
             *_notes_on_unequal_runs(pair, metrics),
@@ -132,6 +138,8 @@ def compare(
 def _input_notes(pair: Pair) -> Iterator[str]:
     for run in pair.runs:
         yield from (f"{run.name}: {note}" for note in run.notes)
+    if any(FAILED in run.possible_excess for run in pair.runs):
+        yield UNSEEN_STATUS
     if not pair.per_run and any(run.timing for run in pair.runs):
         unfinished = [run.name for run in pair.runs if run.timing is None]
         if unfinished:

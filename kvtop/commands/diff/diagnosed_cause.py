@@ -13,7 +13,7 @@ from kvtop.commands.diff.functions import MAX_DRIFT
 from kvtop.commands.diff.model import Run
 from kvtop.diagnosis.cluster.slow_nodes import UNEXPLAINED
 from kvtop.diagnosis.kinds import new_diagnosis_updater
-from kvtop.diagnosis.model import Finding, Kind
+from kvtop.diagnosis.model import Finding, Kind, Severity
 from kvtop.diagnosis.wording.phrases import function_name
 from kvtop.model.profile.scope import WHOLE_RUN
 from kvtop.model.state.run_state import RunState
@@ -34,6 +34,25 @@ def findings_only_in(slower: Sequence[Run], faster: Sequence[Run]) -> list[Findi
         if _identity(finding) not in in_faster
         if finding.cause or finding.rule_id != UNEXPLAINED.id  # That rule says "cause unknown".
     ]
+
+
+def warnings_only_in(runs: Sequence[Run], others: Sequence[Run]) -> list[Finding]:
+    """Return the warnings that any of ``runs`` has and none of ``others`` has, one for each rule.
+
+    There are none unless all runs are recordings, because other profiles are not diagnosed.
+    """
+    if not all(run.is_recording for run in others):
+        return []
+    ours, theirs = (
+        {
+            (finding.rule_id, finding.route): finding
+            for run in side
+            for finding in run.findings
+            if finding.severity >= Severity.WARNING
+        }
+        for side in (runs, others)
+    )
+    return [finding for key, finding in ours.items() if key not in theirs]
 
 
 def findings_with_more_time(slower: Sequence[Run], faster: Sequence[Run]) -> list[Finding]:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvtop.commands.diff.model import CPU, ERRORS, OPS, Block, Run, Selection
+from kvtop.commands.diff.model import CPU, FAILED, OPS, Block, Run, Selection
 from kvtop.config.settings import UsageError
 from kvtop.fleet.clickhouse.batch import CPU_EVENT
 from kvtop.fleet.clickhouse.read import FleetReader, TimeSlice, open_fleet
 from kvtop.formats.model import ReadOptions
+from kvtop.model.events import Outcomes
 from kvtop.model.profile.matching import move_stacks
 from kvtop.model.profile.model import Profile
 from kvtop.model.profile.stacks import StackTable, merge_counts
@@ -44,8 +45,6 @@ def fleet_run(reader: FleetReader, table: StackTable) -> Run:
     reason = _why_requests_are_ignored(reader, responses)
     if responses and reason:
         notes.append(f"requests are not compared, because {reason}")
-    if not reason:
-        notes.append("error responses are not compared, because ClickHouse does not have them")
     total = sum(sum(part.nanoseconds.values()) for part in slices)
     if not total and reason:
         raise reader.no_samples_error()
@@ -64,11 +63,14 @@ def fleet_run(reader: FleetReader, table: StackTable) -> Run:
             result.totals[CPU] = result.samples / _NS_PER_SECOND
         if not reason:
             _add_requests(result, parts)
+        result.set_outcomes(_outcomes(parts))
         return result
 
     blocks = [block([part]) for part in slices]
     run = Run(reader.query.title, block(slices), blocks, blocks, "ns", reader.event, notes=notes)
     run.counts_requests = not reason
+    if unseen := _outcomes(slices).unseen_share:
+        run.possible_excess = {FAILED: unseen}
     run.host_count = reader.coverage.hosts
     run.remap(table, move_stacks(profile.table, table, run.stacks))
     return run
@@ -85,13 +87,16 @@ def _why_requests_are_ignored(reader: FleetReader, responses: int) -> str:
     return ""
 
 
+def _outcomes(slices: Sequence[TimeSlice]) -> Outcomes:
+    return sum((part.requests.outcomes for part in slices), Outcomes())
+
+
 def _add_requests(block: Block, slices: Sequence[TimeSlice]) -> None:
     request_seconds = sum(part.coverage.request_seconds for part in slices)
     if not request_seconds:
         return
     scale = block.seconds / request_seconds
     block.totals[OPS] = scale * sum(part.requests.count for part in slices)
-    block.totals[ERRORS] = scale * sum(part.requests.abandoned for part in slices)
     histogram = Histogram()
     for part in slices:
         histogram.merge(part.requests.histogram)

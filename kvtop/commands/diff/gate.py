@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from enum import StrEnum
 from math import ceil, floor, inf
+from statistics import fmean
 
 from msgspec import Struct
 from msgspec.structs import replace
 
+from kvtop.commands.diff.bounds import UNSEEN_STATUS
 from kvtop.commands.diff.fail_on import GateCondition
 from kvtop.commands.diff.functions import (
     Basis,
@@ -18,7 +20,7 @@ from kvtop.commands.diff.functions import (
     group_change,
 )
 from kvtop.commands.diff.metrics import MetricChange
-from kvtop.commands.diff.model import CPU_TIME, RUN_TIME, Pair
+from kvtop.commands.diff.model import CPU_TIME, FAILED, FAILED_OPERATIONS, RUN_TIME, Pair
 from kvtop.commands.diff.run_time import RunTimeChange
 from kvtop.config.settings import UsageError
 from kvtop.model.profile.statistics import Difference, sample_size_factor
@@ -87,11 +89,23 @@ class Gate(Struct, frozen=True):
             except _CannotEvaluate as error:
                 raise UsageError(f"cannot evaluate {condition.text!r}: {error}.") from None
         if verdicts and all(verdict.status is GateStatus.PASS for verdict in verdicts):
-            self._reject_new_failure()
+            self._reject_new_failure(conditions)
         return verdicts
 
-    def _reject_new_failure(self) -> None:
-        """Raise UsageError if the command now fails, since a crash would pass any time limit."""
+    def _reject_new_failure(self, conditions: Sequence[GateCondition]) -> None:
+        """Raise UsageError if the program now fails, since failing is fast, and passes any limit.
+
+        Failing requests are accepted if a condition has put a limit on them.
+        """
+        limited = {self._metric_name(condition) for condition in conditions}
+        for row in self.metrics:
+            name, show = row.metric.name, row.metric.format
+            if row.is_major_failure and row.is_worse and name not in limited:
+                raise UsageError(
+                    f"cannot evaluate --fail-on: {name} is {show(row.change.after.value)} instead "
+                    f"of {show(row.change.before.value)}, so the new version may have done less; "
+                    "fix it and record again."
+                )
         known = {run.exit_status for run in self.pair.before}
         for run in self.pair.after:
             if run.timing is None and None in known:
@@ -128,7 +142,13 @@ class Gate(Struct, frozen=True):
             suspects = self._matching_functions(condition.pattern)
             change, p = self._function_change(condition, suspects, alpha)
         if not condition.is_exceeded_by(change):
+            if condition.pattern is None:
+                self._require_exact_enough(condition)
             return Verdict(condition, GateStatus.PASS, change, p)
+        if condition.pattern is None and self._row(condition).is_new_failure:
+            return Verdict(
+                condition, GateStatus.FAIL, change, None
+            )  # It is counted, not estimated.
         if p is None:
             return self._untested_verdict(condition, change, suspects)
         if p >= alpha and self._is_shown_by_work(condition):
@@ -139,6 +159,50 @@ class Gate(Struct, frozen=True):
             )
         advice = _recording_advice(self.pair, sample_size_factor(p, alpha))
         return Verdict(condition, GateStatus.INCONCLUSIVE, change, p, advice=advice)
+
+    def _require_exact_enough(self, condition: GateCondition) -> None:
+        """Raise _CannotEvaluate if something that was not seen could take a metric past a limit."""
+        row = self._row(condition)
+        for run in self.pair.runs:
+            if row.metric.observe(run.whole) is None:
+                raise _CannotEvaluate(f"{row.metric.name} is not measured in {safe_text(run.name)}")
+        side = self.pair.after if condition.above else self.pair.before
+        excess = fmean(run.possible_excess.get(row.metric.name, 0.0) for run in side)
+        if not excess:
+            return
+        before, after = row.change.before.value, row.change.after.value
+        before, after = (before, after + excess) if condition.above else (before + excess, after)
+        worst = after - before if condition.in_seconds else after / before - 1 if before else inf
+        if condition.is_exceeded_by(worst):
+            raise _CannotEvaluate(self._explain_bound(row.metric.name))
+
+    def _explain_bound(self, name: str) -> str:
+        run = max(self.pair.runs[::-1], key=lambda run: run.possible_excess.get(name, 0.0))
+        if name == FAILED:
+            return (
+                f"{safe_text(run.name)}: {UNSEEN_STATUS}; check the errors of your load generator"
+            )
+        return (
+            f"{name} of {safe_text(run.name)} is only a lower bound, because the end of some slow "
+            "requests was not seen; record for longer"
+        )
+
+    def _metric_name(self, condition: GateCondition) -> str:
+        """Return the name of a condition's metric. Failures have two names, and both work."""
+        name, names = self.pair.term_for(condition.subject), {r.metric.name for r in self.metrics}
+        if name not in names and name in (FAILED, FAILED_OPERATIONS):
+            return FAILED_OPERATIONS if FAILED_OPERATIONS in names else FAILED
+        return name
+
+    def _row(self, condition: GateCondition) -> MetricChange:
+        """Return the change of a condition's metric. Raises _CannotEvaluate if there is none."""
+        name, by_name = self._metric_name(condition), {row.metric.name: row for row in self.metrics}
+        if name in by_name:
+            return by_name[name]
+        if name == FAILED and any(name in run.possible_excess for run in self.pair.runs):
+            raise _CannotEvaluate(self._explain_bound(name))
+        available = ", ".join(by_name) or "none; use self: or total:"
+        raise _CannotEvaluate(f"{name!r} is not measured on both sides (available: {available})")
 
     def _is_shown_by_work(self, condition: GateCondition) -> bool:
         rows = (row for row in self.metrics if row.metric.name == condition.subject)
@@ -183,22 +247,15 @@ class Gate(Struct, frozen=True):
 
     def _metric_change(self, condition: GateCondition) -> tuple[float, float | None]:
         """Return the metric's change, in the condition's unit, and its p-value."""
-        name = self.pair.term_for(condition.subject)
-        by_name = {row.metric.name: row for row in self.metrics}
-        if name not in by_name:
-            available = ", ".join(by_name) or "none; use self: or total:"
-            raise _CannotEvaluate(
-                f"{name!r} is not measured on both sides (available: {available})"
-            )
-        row = by_name[name]
-        metric, change = row.metric, row.change
+        row = self._row(condition)
+        metric, name, change = row.metric, row.metric.name, row.change
         # Medians hide a regression that strikes only some runs, and that must not pass.
         if row.change_of_means and not condition.is_exceeded_by(_size(change, condition)):
             change = row.change_of_means
         if condition.in_seconds and not metric.is_duration:
             raise _CannotEvaluate(f"{name} is not a time; give the limit in %")
         is_run_time = self.run_time is not None and name in (RUN_TIME, CPU_TIME)
-        if change.p is not None or is_run_time:
+        if change.p is not None or is_run_time or row.is_new_failure:
             return _size(change, condition), change.p
         if metric.needs_several_runs:
             raise _CannotEvaluate(
@@ -297,7 +354,7 @@ class Gate(Struct, frozen=True):
 
 
 def _size(change: Difference, condition: GateCondition) -> float:
-    if condition.in_seconds:
+    if condition.in_seconds or not change.delta:
         return change.delta
     return change.delta * inf if change.relative is None else change.relative
 

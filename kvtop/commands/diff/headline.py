@@ -96,6 +96,12 @@ def _caveats(comparison: Comparison) -> Iterator[str]:
         is_new = row in comparison.conclusion.rows
         if row.metric.role is Role.FAILURE and lower >= MAJOR_FAILURE and not is_new:
             yield f"both sides have failures ({row.metric.name} {row.metric.format(lower)})"
+        elif row.is_new_failure and not is_new:
+            yield _fact(pair, row)
+    if comparison.conclusion.judgment is Judgment.SAME:
+        for side, warnings in zip(("old", "new"), comparison.own_warnings, strict=True):
+            if warnings:
+                yield f"only the {side} run has a warning"
     if _lacks_latency(comparison):
         yield "latency was not measured"
     if host := pair.busier_host:

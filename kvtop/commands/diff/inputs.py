@@ -15,7 +15,9 @@ from msgspec.structs import replace
 
 from kvtop.analysis.functions.stacks import functions_in
 from kvtop.analysis.functions.tables import shown_stacks
+from kvtop.analysis.requests.routes import measure_traffic
 from kvtop.cli.loader import load_profile
+from kvtop.commands.diff.bounds import possible_excess
 from kvtop.commands.diff.command_time import command_timing, profile_timing
 from kvtop.commands.diff.diagnosed_cause import read_findings
 from kvtop.commands.diff.fleet import load_fleet_run
@@ -320,6 +322,7 @@ def _run_with_blocks(path: str, profile: Profile, state: RunState, selection: Se
     if dropped := len(ranges) - len(blocks):
         notes.append(f"{dropped} of {len(ranges)} time intervals have gaps in their samples")
     whole = reader.whole(run_start, run_end)
+    traffic = measure_traffic(state, run_start, run_end)
     return Run(
         Path(path).name,
         whole,
@@ -337,6 +340,7 @@ def _run_with_blocks(path: str, profile: Profile, state: RunState, selection: Se
         ),
         host_load=read_host_load(state, start, end),
         routes=read_routes(state, run_start),
+        possible_excess={} if traffic is None else possible_excess(traffic),
     )
 
 

@@ -18,6 +18,7 @@ from kvtop.commands.diff.metrics import MetricChange
 from kvtop.commands.diff.model import Pair, Run
 from kvtop.commands.diff.routes import RouteChange
 from kvtop.commands.diff.run_time import RunTimeChange
+from kvtop.diagnosis.model import Finding
 from kvtop.model.profile.frames import Frame
 from kvtop.report.schemas import DIFF, finding_keys
 
@@ -42,6 +43,8 @@ def _short_form(comparison: Comparison) -> dict[str, Any]:
         "status": comparison.status,
         "findings": [finding_keys(finding) for finding in diff_findings(comparison)],
         "conditions": [_verdict(verdict) for verdict in comparison.verdicts],
+        "only_before": list(map(_warning, comparison.own_warnings[0])),
+        "only_after": list(map(_warning, comparison.own_warnings[1])),
         "run_time": _run_time(comparison.run_time),
         "notes": list(comparison.notes),
         "before": [_run(run) for run in pair.before],
@@ -51,6 +54,10 @@ def _short_form(comparison: Comparison) -> dict[str, Any]:
         "function_basis": comparison.basis,
         "function_unit": _function_unit(comparison),
     }
+
+
+def _warning(finding: Finding) -> dict[str, Any]:
+    return {"rule": finding.rule_id, "headline": finding.headline}
 
 
 def _busier_side(pair: Pair) -> str | None:

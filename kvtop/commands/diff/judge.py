@@ -58,7 +58,7 @@ class Judge(Struct, frozen=True):
     def _by_noise(self, row: MetricChange) -> Judgment:
         if row.metric.name in self.failed_conditions:
             return row.direction
-        if abs(row.change.delta) < row.metric.min_change:
+        if abs(row.change.delta) < row.metric.min_change and not row.is_new_failure:
             return Judgment.SAME
         if row.is_major_failure and not self.pair.independent:
             return row.direction  # An outage is so uneven that its blocks look like noise.

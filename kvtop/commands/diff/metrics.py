@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from enum import Enum, StrEnum, auto
-from math import inf
+from math import floor, inf, log10
 from typing import Literal
 
 from msgspec import Struct
@@ -16,6 +16,7 @@ from kvtop.commands.diff.model import (
     CPU_TIME,
     ERRORS,
     FAILED,
+    FAILED_OPERATIONS,
     FDATASYNC_P99,
     MEMORY,
     NODES_DOWN,
@@ -43,7 +44,7 @@ MAJOR_FAILURE = 0.05
 """Change in the share of failed requests at which two runs no longer count as doing the same work.
 One more node being down also exceeds this threshold."""
 _MIN_CHANGE_OF_FAILURES = 0.001
-"""Smallest change in failures per request that counts. A few connections are cut off in any run."""
+"""Smallest change in failures per request that counts, unless there were none before."""
 _MIN_CHANGE_OF_BYTES = 32e6
 """Smallest change in memory use that is reported. Less may be noise, because a runtime's heap grows
 in steps of up to this size, and a short run is measured while still starting.
@@ -169,6 +170,12 @@ class MetricChange(Struct, frozen=True):
         return high / low if low > 0 else inf
 
     @property
+    def is_new_failure(self) -> bool:
+        """Whether failures rose from zero. That is always shown, however few they are."""
+        before, after = self.change.before.value, self.change.after.value
+        return self.metric.role is Role.FAILURE and before == 0 < after
+
+    @property
     def is_major_failure(self) -> bool:
         """Whether one side failed so much more that it cannot have done the same work."""
         return self.metric.role is Role.FAILURE and abs(self.change.delta) >= MAJOR_FAILURE
@@ -181,7 +188,8 @@ def metric_changes(pair: Pair, confidence: float) -> list[MetricChange]:
         before, after = (_estimate(metric, side, pair.independent) for side in pair.sides)
         if before is None or after is None:
             continue
-        if before.value or after.value or metric.role is Role.FAILURE:
+        is_bound = any(metric.name in run.possible_excess for run in pair.runs)
+        if before.value or after.value or (metric.role is Role.FAILURE and not is_bound):
             change = difference(before, after, confidence, pair.independent)
             is_far_apart = _are_far_apart(metric, pair)
             row = MetricChange(_adapted(metric, pair), change, is_far_apart=is_far_apart)
@@ -248,8 +256,8 @@ def _estimate(metric: Metric, side: Sequence[Run], independent: bool) -> Estimat
     if independent:
         return estimate(runs, independent=True)
     blocks = metric.observations(side[0].blocks)
-    if not blocks:
-        return None
+    if not blocks:  # Rare requests may all lie outside of the time that the blocks cover.
+        return estimate(runs, independent=False) if metric.role is Role.FAILURE else None
     # The value is the whole run's, as in other commands. The blocks only provide its error.
     from_blocks = estimate(blocks, independent=False)
     value = runs[0].amount / runs[0].exposure
@@ -279,6 +287,11 @@ def _wait_share(state: str) -> Observer:
     return lambda block: None if block.waits is None else Observation(block.waits.get(state, 0), 1)
 
 
+def _failure_share_text(share: float) -> str:
+    """Format a share with as many decimals as it needs not to look like zero."""
+    return percent_text(share, max(1, -floor(log10(100 * share))) if share > 0 else 1)
+
+
 def _count_text(mean: float) -> str:
     return f"{mean:.3g}"
 
@@ -290,10 +303,12 @@ _STANDARD_METRICS = (
         FAILED,
         _gauge(FAILED),
         Role.FAILURE,
-        format=percent_text,
+        format=_failure_share_text,
         min_change=_MIN_CHANGE_OF_FAILURES,
     ),
-    Metric("errors/op", _ratio(ERRORS, OPS), Role.FAILURE, min_change=_MIN_CHANGE_OF_FAILURES),
+    Metric(
+        FAILED_OPERATIONS, _ratio(ERRORS, OPS), Role.FAILURE, min_change=_MIN_CHANGE_OF_FAILURES
+    ),
     Metric(RUN_TIME, _gauge(RUN_TIME), Role.TIME, format=duration_text, needs_several_runs=True),
     Metric("p50", _gauge("p50"), Role.TIME, format=duration_text),
     Metric("ops/s", _per_second(OPS), Role.THROUGHPUT, "higher"),

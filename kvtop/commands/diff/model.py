@@ -17,7 +17,7 @@ from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.analysis.requests.stages import Phase
 from kvtop.commands.diff.host_load import BusierHost, HostLoad, find_busier_host
 from kvtop.diagnosis.model import Finding
-from kvtop.model.events import TASK_CLOCK, ThreadState
+from kvtop.model.events import TASK_CLOCK, Outcomes, ThreadState
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.model import Profile
 from kvtop.model.profile.stacks import StackTable, merge_counts, remap_counts
@@ -33,12 +33,14 @@ FDATASYNC = "fdatasync"
 CPU = TASK_CLOCK
 """The key for CPU time, which is converted from perf's milliseconds to seconds."""
 
-_QUANTILES = 0.5, 0.99, 0.999
+QUANTILES = 0.5, 0.99, 0.999
 
 # Keys of `Block.gauges`.
 LATENCIES = ("p50", "p99", "p99.9")
 FAILED = "failed/req"
-"""The key for the share of responses that are HTTP 5xx, SQL or Redis errors."""
+"""The key for the share of a server's requests that failed; see `Outcomes`."""
+FAILED_OPERATIONS = "errors/op"
+"""The name of the metric for a store's failed operations, which `ERRORS` counts."""
 NODES_DOWN = "nodes down"
 """The key in `Block.gauges` for the number of cluster members that were down at some time."""
 MEMORY = "rss"
@@ -52,7 +54,7 @@ MICROSECONDS_PER_SECOND = 1_000_000
 NOT_SAMPLED = Frame("[not sampled]", "", FrameKind.UNKNOWN)
 """A placeholder frame for the CPU time of a command that its samples do not account for."""
 
-_SERVER_TERMS = {"ops/s": "req/s", "errors/op": "abandoned/req"}
+_SERVER_TERMS = {"ops/s": "req/s", FAILED_OPERATIONS: FAILED}
 
 _MAX_UNSYMBOLIZED_GAP = 0.25
 """Difference between the two sides' shares of unsymbolized samples at which functions are no longer
@@ -124,9 +126,14 @@ class Block(Struct):
 
     def set_latencies(self, histogram: Histogram) -> None:
         """Set the p50, p99 and p99.9 gauges from a histogram of request latencies."""
-        for name, share in zip(LATENCIES, _QUANTILES, strict=True):
+        for name, share in zip(LATENCIES, QUANTILES, strict=True):
             if latency := histogram.quantile(share):
                 self.gauges[name] = latency * histogram.count, histogram.count
+
+    def set_outcomes(self, outcomes: Outcomes) -> None:
+        """Set the share of failed requests, unless there were no requests."""
+        if outcomes.total:
+            self.gauges[FAILED] = outcomes.failed, outcomes.total
 
 
 class Timing(Struct):
@@ -226,6 +233,8 @@ class Run(Struct):
     routes: Mapping[str, RouteRun] = field(default_factory=dict)
     findings: Sequence[Finding] = ()
     """The diagnosis's findings about causes. Empty unless a whole recording is compared."""
+    possible_excess: Mapping[str, float] = field(default_factory=dict)
+    """For each metric whose value is only a lower bound, how much higher the truth may be."""
     timing: Timing | None = None
     """The breakdown of the run's total time, or None unless the file covers the run from start to
     end."""

@@ -65,6 +65,7 @@ def comparison_blocks(comparison: Comparison, max_functions: int, is_full: bool)
     """Yield the text report: headline, verdicts, changes and their causes, inputs, and notes."""
     yield Headline(headline(comparison))
     yield Items([_verdict(comparison, verdict) for verdict in comparison.verdicts])
+    yield Items(list(_own_warnings(comparison)))
     yield _metrics_table(comparison, is_full)
     yield Tree(outline_rows(comparison))
     yield from map(_route_table, comparison.routes[: None if is_full else _MAX_ROUTE_TABLES])
@@ -113,6 +114,13 @@ def _verdict(comparison: Comparison, verdict: Verdict) -> Item:
         culprits.append(f"{name}: {sign}{number(abs(delta))} {unit.suffix}")
     text = f"{condition.text}: {verdict_text(verdict)}"
     return Item(verdict.status.upper(), text, culprits, _ICONS[verdict.status])
+
+
+def _own_warnings(comparison: Comparison) -> Iterator[Item]:
+    for side, warnings in zip(("before", "after"), comparison.own_warnings, strict=True):
+        for warning in warnings:
+            if warning is not comparison.conclusion.diagnosed:  # The headline has that one.
+                yield Item(f"only {side}", warning.headline)
 
 
 def _inputs(comparison: Comparison) -> Iterator[Item]:

@@ -11,12 +11,16 @@ from math import inf, nextafter
 from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.analysis.rates import combined_rate, cpu_cores
 from kvtop.analysis.requests.routes import measure_traffic
-from kvtop.analysis.run_metrics import client_totals, fdatasync_p99, median_of_known
+from kvtop.analysis.run_metrics import (
+    client_totals,
+    failed_operations,
+    fdatasync_p99,
+    median_of_known,
+)
 from kvtop.analysis.timeline import timeline_of
 from kvtop.commands.diff.model import (
     CPU,
     ERRORS,
-    FAILED,
     FDATASYNC,
     FDATASYNC_P99,
     LATENCIES,
@@ -137,7 +141,9 @@ class BlockReader:
         if self.counts_requests:
             rates |= self._request_rates(start, end)
         elif self._load_intervals and (clients := client_totals(self._state, start, end)):
-            rates |= {OPS: clients.rate, ERRORS: clients.errors / clients.seconds}
+            rates[OPS] = clients.rate
+            if (errors := failed_operations(self._state, start, end)) is not None:
+                rates[ERRORS] = errors / clients.seconds
             latencies = zip(LATENCIES, (clients.p50, clients.p99, clients.p999), strict=True)
             block.gauges = {name: (value, 1.0) for name, value in latencies if value is not None}
         if self._has_histograms:
@@ -161,6 +167,9 @@ class BlockReader:
         for name, counters in self._counters.items():
             if (total := _exact_total(list(counters.values()), start, end)) is not None:
                 block.totals[name] = total / 1e3 if name == CPU else total
+        if OPS in block.totals and not self.counts_requests:
+            errors = failed_operations(self._state, start, end)
+            block.totals |= {} if errors is None else {ERRORS: errors}
         self._add_latencies(block, start, end)
         self._add_common_values(block, start, end)
         return block
@@ -199,10 +208,7 @@ class BlockReader:
         if nodes := self._selected(state.cluster.fdatasyncs):
             counters[FDATASYNC] = {node: state.cluster.fdatasyncs[node] for node in nodes}
         if self._load_intervals:
-            errors = Cumulative(len(self._load_intervals) + 1)
-            for interval in self._load_intervals:
-                errors.add(interval.time - interval.interval, interval.time, interval.errors)
-            counters |= {OPS: {"": state.throughput.operations}, ERRORS: {"": errors}}
+            counters[OPS] = {"": state.throughput.operations}
         return counters
 
     def _filter(self, start: float, end: float) -> SampleFilter:
@@ -224,8 +230,7 @@ class BlockReader:
         traffic = measure_traffic(self._state, start, end)
         if traffic is None or not traffic.total.count:
             return {}
-        total = traffic.total
-        return {OPS: total.rate, ERRORS: total.rate * total.abandoned / total.count}
+        return {OPS: traffic.total.rate}
 
     def _add_latencies(self, block: Block, start: float, end: float) -> None:
         if self._has_histograms:
@@ -235,13 +240,8 @@ class BlockReader:
 
     def _add_route_latencies(self, block: Block, start: float, end: float) -> None:
         traffic = measure_traffic(self._state, start, end)
-        if traffic is None:
-            return
-        block.set_latencies(traffic.total.histogram)
-        # The stress clients count their own errors, and an unknown protocol shows none.
-        if not traffic.is_from_clients and not traffic.is_unparsed:
-            total = traffic.total
-            block.gauges[FAILED] = total.error_share * total.count, total.count
+        if traffic is not None:
+            block.set_latencies(traffic.total.histogram)
 
     def _add_client_latencies(self, block: Block, start: float, end: float) -> None:
         for interval in self._load_intervals:
@@ -258,6 +258,11 @@ class BlockReader:
     def _add_common_values(self, block: Block, start: float, end: float) -> None:
         state = self._state
         self._add_waits(block, start, end)
+        # Failures count even if the requests are too few to measure the work. The stress clients
+        # count their own.
+        traffic = measure_traffic(state, start, end)
+        if traffic is not None and not traffic.is_from_clients:
+            block.set_outcomes(traffic.total.estimated_outcomes)
         if self._cpu_from_samples:
             nanoseconds = profile_of(
                 state, self._filter(start, end), Measure.NATIVE, "period"

@@ -6,12 +6,11 @@ import argparse
 import asyncio
 import sys
 from functools import partial
-from math import inf
 
 from msgspec.structs import replace
 
 from kvtop.cli.inputs import load_input, reject_filters_of_recording
-from kvtop.cli.loader import locate, open_recording
+from kvtop.cli.loader import open_recording
 from kvtop.commands.open_file.loading import loading
 from kvtop.config.settings import Config
 from kvtop.formats.read import OpenInput
@@ -37,7 +36,7 @@ def print_recording(arguments: argparse.Namespace, purpose: str) -> None:
 
     Raises UsageError for a bad file or name.
     """
-    recording = open_recording(locate(arguments.file), purpose)
+    recording = open_recording(arguments.file, purpose)
     asyncio.run(_answer(recording, arguments))
 
 
@@ -47,10 +46,10 @@ async def _answer(recording: Recording, arguments: argparse.Namespace) -> None:
     from kvtop.report.once.data import make_report, run_outcome
     from kvtop.report.queries.function import function_blocks
     from kvtop.report.queries.route import route_blocks
-    from kvtop.session.replay import ReplaySession
+    from kvtop.session.recorded import RecordedSession
 
     config = Config(once=True, json=arguments.json, full=arguments.full, explain=arguments.explain)
-    session = ReplaySession(config, recording, start=inf)
+    session = RecordedSession(config, recording)
     try:
         with loading(recording):
             await session.start()
@@ -60,8 +59,7 @@ async def _answer(recording: Recording, arguments: argparse.Namespace) -> None:
                 show = partial(print_blocks, *route_blocks(session.state, arguments.route))
             else:
                 report = make_report(session, WHOLE_RUN, await session.final_diagnosis(WHOLE_RUN))
-                seconds = session.player.end - session.player.start
-                outcome = run_outcome(session.state, seconds, interrupted=False)
+                outcome = run_outcome(session.state, session.recorded_seconds, interrupted=False)
                 show = partial(print_report, replace(report, outcome=outcome), config)
     finally:
         for note in recording.notes:  # The notes may also explain why a name is unknown.

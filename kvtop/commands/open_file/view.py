@@ -12,13 +12,14 @@ from math import inf
 from typing import TYPE_CHECKING
 
 from kvtop.cli.inputs import load_input
-from kvtop.cli.loader import locate, open_recording
+from kvtop.cli.loader import is_directory, locate, open_recording
 from kvtop.cli.shutdown import Shutdown, print_saved_paths
 from kvtop.cli.streams import is_dumb_terminal
 from kvtop.commands.open_file.loading import loading
 from kvtop.config.settings import Config, UsageError
 from kvtop.formats.read import STDIN, OpenInput
 from kvtop.model.profile.scope import WHOLE_RUN
+from kvtop.util.sanitize import safe_text
 
 if TYPE_CHECKING:
     from kvtop.app.view_app import ViewApp
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
 def replay(arguments: argparse.Namespace, config: Config) -> int:
     """Play a recording from the ``--start`` or ``--at`` time, or else show the whole run."""
     location = locate(arguments.file, arguments.at)
-    recording = open_recording(location, "a replay")
+    recording = open_recording(location.name, "a replay")
     if not (sys.stdin.isatty() and sys.stderr.isatty()) or is_dumb_terminal():
         raise UsageError("a replay needs a terminal; without one, use --once or kvtop report.")
     # Bad input is reported before these slow imports.
@@ -35,6 +36,12 @@ def replay(arguments: argparse.Namespace, config: Config) -> int:
     from kvtop.cli.start import show
     from kvtop.session.replay import ReplaySession
 
+    if is_directory(arguments.file) and not arguments.at:
+        print(
+            f"kvtop: replaying the newest recording, {safe_text(recording.path.name)}; "
+            "--at TIME plays another, and --once reports on all.",
+            file=sys.stderr,
+        )
     config = replace(config, no_stress=True, record=None)
     start = inf if arguments.start is None else arguments.start
     session = ReplaySession(config, recording, start, location.at, location.following)

@@ -15,11 +15,11 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from kvtop.analysis.cluster.health import assess_cluster
-from kvtop.analysis.rates import cpu_cores
+from kvtop.analysis.rates import combined_rate, cpu_cores
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.config.values import UNIT_BYTES, UNIT_SECONDS, parse_comparison
-from kvtop.model.events import MarkerKind
+from kvtop.model.events import MarkerKind, ServedRequests
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.profile.series import Series
 from kvtop.model.state.run_state import RunState
@@ -54,10 +54,10 @@ Reader = Callable[[RunState, float], MetricValue | None]
 """A function that returns a metric's value since a given time, or None if nothing was measured."""
 
 
-def _highest_latency(series: Callable[[RunState], Series]) -> Reader:
+def _latency(series: Callable[[RunState], Series], pick: Callable[[list[float]], float]) -> Reader:
     def read(state: RunState, since: float) -> MetricValue | None:
         values = [value for _, value in series(state).since(since) if value is not None]
-        return MetricValue(max(values), duration_text(max(values))) if values else None
+        return MetricValue(pick(values), duration_text(pick(values))) if values else None
 
     return read
 
@@ -92,12 +92,20 @@ def _slowest_request(state: RunState, since: float) -> MetricValue | None:
 
 
 def _error_rate(state: RunState, since: float) -> MetricValue | None:
-    last = state.throughput.last
-    if last is None or last.time < since or not last.interval:
-        return None
-    rate = last.errors / last.interval
-    kind = " (requests closed without a response)" if state.requests.are_seen_by_kernel else ""
-    return MetricValue(rate, f"{number(rate)} per second{kind}")
+    """Read the highest rate of failed requests that the clients, the kernel or the nodes saw."""
+    recent = takewhile(lambda stats: stats.time >= since, reversed(state.throughput.intervals))
+    rates = [stats.errors / stats.interval for stats in recent if stats.interval]
+    if state.info.watched:  # Its throughput comes from the nodes, and has no errors.
+        served = takewhile(lambda stats: stats.time >= since, reversed(state.requests.served.items))
+        rates += [_failed_requests(stats) / stats.interval for stats in served if stats.interval]
+        rates += filter(None, [combined_rate(state, state.cluster.failures, since)])
+    return MetricValue(max(rates), f"{number(max(rates))} per second") if rates else None
+
+
+def _failed_requests(served: ServedRequests) -> float:
+    return sum(
+        served.outcomes_of(route).failed for route in served.routes if not route.is_long_poll
+    )
 
 
 def _processes(state: RunState, since: float) -> list[ProcessTotals]:
@@ -145,25 +153,28 @@ class WatchedMetric(Struct, frozen=True):
     read: Reader
     causes: tuple[str, ...] = ()
     """The kinds of findings that can explain a bad value of this metric."""
+    read_lowest: Reader | None = None
+    """The reader for a condition with ``<``, or None if a low value cannot be an incident."""
 
 
 _LATENCY_UNITS = {unit: UNIT_SECONDS[unit] for unit in ("us", "µs", "ms", "s")}
 _LATENCY_CAUSES = "requests", "cpu-wait"
+
+
+def _percentile(series: Callable[[RunState], Series]) -> WatchedMetric:
+    highest, lowest = _latency(series, max), _latency(series, min)
+    return WatchedMetric(_LATENCY_UNITS, highest, _LATENCY_CAUSES, read_lowest=lowest)
+
+
 METRICS = {
-    "p50": WatchedMetric(
-        _LATENCY_UNITS, _highest_latency(lambda state: state.throughput.p50), _LATENCY_CAUSES
-    ),
-    "p99": WatchedMetric(
-        _LATENCY_UNITS, _highest_latency(lambda state: state.throughput.p99), _LATENCY_CAUSES
-    ),
-    "p99.9": WatchedMetric(
-        _LATENCY_UNITS, _highest_latency(lambda state: state.throughput.p999), _LATENCY_CAUSES
-    ),
+    "p50": _percentile(lambda state: state.throughput.p50),
+    "p99": _percentile(lambda state: state.throughput.p99),
+    "p99.9": _percentile(lambda state: state.throughput.p999),
     "request": WatchedMetric(_LATENCY_UNITS, _slowest_request, _LATENCY_CAUSES),
     "errors": WatchedMetric({"": 1.0, "/s": 1.0}, _error_rate, _LATENCY_CAUSES),
-    "cpu": WatchedMetric({"%": 1.0}, _cpu, ("cpu",)),
+    "cpu": WatchedMetric({"%": 1.0}, _cpu, ("cpu",), read_lowest=_cpu),
     "cpu-wait": WatchedMetric({"%": 1.0}, _cpu_wait, ("cpu-wait",)),
-    "memory": WatchedMetric(UNIT_BYTES, _memory, ("memory",)),
+    "memory": WatchedMetric(UNIT_BYTES, _memory, ("memory",), read_lowest=_memory),
 }
 
 _QUANTILES = {"p50": 0.5, "p99": 0.99, "p99.9": 0.999, "request": 1.0}
@@ -227,7 +238,7 @@ class IncidentCondition(Struct, frozen=True):
 
     def routes(self, state: RunState, since: float) -> set[str]:
         """Return the routes whose own latency has crossed the threshold since ``since``."""
-        if self.name not in _QUANTILES:
+        if self.name not in _QUANTILES or not self.above:
             return set()
         latencies = _latency_by_route(state, since, _QUANTILES[self.name])
         return {route for route, value in latencies.items() if self.is_worse(value, self.limit)}
@@ -245,7 +256,7 @@ def parse_condition(text: str) -> IncidentCondition:
     """
     if text in EVENTS:
         return IncidentCondition(text, EVENTS[text], causes=("cluster",) if text == "node" else ())
-    known = f"{', '.join(METRICS)} with > or <, {', '.join(EVENTS)}"
+    known = f"{', '.join(METRICS)} with a limit, {', '.join(EVENTS)}"
     try:
         name, above, limit, unit = parse_comparison(text)
     except ValueError as error:
@@ -256,9 +267,12 @@ def parse_condition(text: str) -> IncidentCondition:
     if unit not in metric.units:
         units = ", ".join(filter(None, metric.units)) or "no unit"
         raise ValueError(f"{text!r} needs one of these units: {units}")
-    return IncidentCondition(
-        text, metric.read, name, above, limit * metric.units[unit], metric.causes
-    )
+    read = metric.read if above else metric.read_lowest
+    if read is None:
+        raise ValueError(f"{name} only works with >, as in '{name}>{limit:g}{unit}'")
+    if not above and limit <= 0:
+        raise ValueError(f"{text!r} could never be met, because {name} is never negative")
+    return IncidentCondition(text, read, name, above, limit * metric.units[unit], metric.causes)
 
 
 class Incident(Struct):

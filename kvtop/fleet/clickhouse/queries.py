@@ -17,7 +17,15 @@ from kvtop.fleet.clickhouse.address import HOST_LABEL, LabelFilter, Query
 from kvtop.fleet.clickhouse.batch import CPU_EVENT, EVENTS, MAX_HASH, utc_day
 from kvtop.fleet.clickhouse.client import MAX_HASHES_PER_QUERY, ClickHouseClient, Row, quote
 from kvtop.fleet.clickhouse.errors import ResultTooLargeError
-from kvtop.fleet.clickhouse.schema import INCIDENTS, PROFILES, REQUESTS, STACKS, ClickHouseTable
+from kvtop.fleet.clickhouse.schema import (
+    INCIDENTS,
+    PROFILES,
+    REQUESTS,
+    STACKS,
+    ClickHouseTable,
+    has_outcomes,
+)
+from kvtop.model.events import Outcomes
 from kvtop.util.bounded_decoders import MAX_COUNTER, to_counter
 from kvtop.util.histogram import Histogram
 from kvtop.util.sanitize import safe_text
@@ -152,7 +160,7 @@ def _stack_rows(client: ClickHouseClient, query: Query, hashes: Collection[int])
 def routes(client: ClickHouseClient, query: Query, seconds: float) -> list[Route]:
     """Return the routes with the most responses. Each rate is the count divided by ``seconds``."""
     rows = client.select(
-        f"SELECT route, is_long_poll, {_ROUTE_TOTALS} {_from(client, REQUESTS, query)} "
+        f"SELECT route, is_long_poll, {_route_totals(client)} {_from(client, REQUESTS, query)} "
         "GROUP BY route, is_long_poll "
         f"ORDER BY is_long_poll, all_responses DESC, route LIMIT {MAX_ROUTES}"
     )
@@ -165,7 +173,7 @@ def routes(client: ClickHouseClient, query: Query, seconds: float) -> list[Route
 def all_requests(client: ClickHouseClient, query: Query, seconds: float) -> Route:
     """Return the request statistics of all routes combined, excluding long polls."""
     source = _from(client, REQUESTS, query)
-    rows = client.select(f"SELECT {_ROUTE_TOTALS} {source} AND is_long_poll = 0")
+    rows = client.select(f"SELECT {_route_totals(client)} {source} AND is_long_poll = 0")
     return _route(ALL_ROUTES, rows[0], seconds) if rows else Route(ALL_ROUTES)
 
 
@@ -246,10 +254,16 @@ def _names(client: ClickHouseClient, expression: str, source: str) -> list[str]:
     return [_text(row["name"]) for row in rows[:_MAX_NAMES]]
 
 
-_ROUTE_TOTALS = (
-    "sum(responses) AS all_responses, sum(abandoned) AS all_abandoned, "
-    "max(max_seconds) AS longest, sumMap(buckets, counts) AS latencies"
-)
+def _route_totals(client: ClickHouseClient) -> str:
+    # In a row without outcomes, only the abandoned requests are known to have failed.
+    succeeded, failed = "0", "sum(abandoned)"
+    if has_outcomes(client):
+        succeeded, failed = "sum(succeeded)", "sum(if(succeeded + failed > 0, failed, abandoned))"
+    return (
+        "sum(responses) AS all_responses, sum(abandoned) AS all_abandoned, "
+        f"{succeeded} AS all_succeeded, {failed} AS all_failed, "
+        "max(max_seconds) AS longest, sumMap(buckets, counts) AS latencies"
+    )
 
 
 def _route(name: str, row: Row, seconds: float) -> Route:
@@ -259,7 +273,9 @@ def _route(name: str, row: Row, seconds: float) -> Route:
         for bucket, count in zip(buckets, counts, strict=True)
     ]
     histogram = Histogram.from_buckets(pairs, _amount(row["longest"]))
-    responses = _amount(row["all_responses"])
+    responses, succeeded = _amount(row["all_responses"]), _amount(row["all_succeeded"])
+    failed = _amount(row["all_failed"])
+    outcomes = Outcomes(succeeded, failed, max(0, round(responses - succeeded - failed)))
     return Route(
         name,
         rate=responses / seconds if seconds else 0.0,
@@ -268,6 +284,8 @@ def _route(name: str, row: Row, seconds: float) -> Route:
         p99=histogram.quantile(0.99),
         max=histogram.maximum or None,
         abandoned=round(_amount(row["all_abandoned"])),
+        outcomes=outcomes,
+        estimated_outcomes=outcomes,
         histogram=histogram,
     )
 

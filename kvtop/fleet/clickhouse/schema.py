@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 
 from msgspec import Struct
 
@@ -97,6 +98,9 @@ INCIDENTS = ClickHouseTable(
     "incidents", {**_BATCH_COLUMNS, "text": "String"}, sorting_key="service, time, batch"
 )
 TABLES = PROFILES, STACKS, REQUESTS, INCIDENTS
+OUTCOME_COLUMNS = "succeeded", "failed"
+"""Float64 columns of `REQUESTS` that the tables of kvtop 3.3 lack. The status of the remaining
+responses was not seen. Both columns are 0 in rows that were written without them."""
 
 
 def create_tables(client: ClickHouseClient) -> None:
@@ -107,6 +111,9 @@ def create_tables(client: ClickHouseClient) -> None:
             _require_distributed(server, engines)
         if missing := [table for table in TABLES if table.name not in engines]:
             _create(server, missing)
+    # A user who may only insert keeps pushing, without outcomes.
+    with suppress(StoreError):
+        _add_outcome_columns(client)
     # This fails if the cluster has a shard that the URL does not list.
     client.select(f"SELECT count() AS found FROM {client.table(PROFILES.name)} WHERE service = ''")
 
@@ -119,6 +126,25 @@ def require_tables(client: ClickHouseClient) -> None:
             f"{client.name} has no kvtop tables in the database {client.address.database}; "
             "check the URL, or send data with kvtop watch --push."
         )
+
+
+def has_outcomes(client: ClickHouseClient, table: str = REQUESTS.name) -> bool:
+    """Return whether the first server's table of requests has the `OUTCOME_COLUMNS`."""
+    rows = client.select(
+        f"SELECT name FROM system.columns WHERE database = {quote(client.address.database)} "
+        f"AND table = {quote(table)}"
+    )
+    return {str(row.get("name")) for row in rows}.issuperset(OUTCOME_COLUMNS)
+
+
+def _add_outcome_columns(client: ClickHouseClient) -> None:
+    """Add the columns to the table of every shard first, and only then to the table over them."""
+    additions = ", ".join(f"ADD COLUMN {name} Float64" for name in OUTCOME_COLUMNS)
+    local = [REQUESTS.name + _LOCAL_SUFFIX] if client.address.cluster else []
+    for table in (*local, REQUESTS.name):
+        for server in client.for_each_server():
+            if not has_outcomes(server, table):
+                server.execute(f"ALTER TABLE {server.table(table)} {additions}")
 
 
 def drop_expired(client: ClickHouseClient) -> None:
@@ -199,7 +225,10 @@ def _create(client: ClickHouseClient, tables: list[ClickHouseTable]) -> None:
     has_ttl = _supports_ttl(client)
     client.execute(f"CREATE DATABASE IF NOT EXISTS `{database}`")
     for table in tables:
-        columns = ", ".join(f"{name} {column_type}" for name, column_type in table.columns.items())
+        types = dict(table.columns)
+        if table is REQUESTS:
+            types |= dict.fromkeys(OUTCOME_COLUMNS, "Float64")
+        columns = ", ".join(f"{name} {column_type}" for name, column_type in types.items())
         local_name = table.name + _LOCAL_SUFFIX if cluster else table.name
         ttl = "TTL toDateTime(expires, 'UTC') " if has_ttl else ""
         client.execute(

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 
 from msgspec import Struct
+from msgspec.structs import asdict
 from prometheus_client import Metric, generate_latest
 from prometheus_client.core import (
     CounterMetricFamily,
@@ -124,14 +125,23 @@ def _requests(requests: Requests) -> Iterator[Metric]:
     )
     errors = CounterMetricFamily(
         "kvtop_request_errors",
-        "Requests that were answered with a server error.",
+        "Requests that were answered with a server error, or whose response was cut short.",
         labels=["route"],
     )
+    outcomes = CounterMetricFamily(
+        "kvtop_request_outcomes",
+        "Requests that succeeded, that failed (errors and abandoned), or whose status is unseen.",
+        labels=["route", "outcome"],
+    )
     for route, totals in requests.routes.items():
-        errors.add_metric([route], totals.errors)
+        for outcome, count in asdict(totals.outcomes).items():
+            outcomes.add_metric([route, outcome], round(count))
+        if totals.errors is not None:
+            errors.add_metric([route], totals.errors)
         durations.add_metric([route], _buckets(totals.latencies), totals.latencies.total_seconds)
         abandoned.add_metric([route], totals.abandoned)
     yield durations
+    yield outcomes
     yield abandoned
     yield errors
     yield GaugeMetricFamily(

@@ -8,7 +8,7 @@ from itertools import accumulate
 from math import inf
 
 from kvtop.fleet.prometheus.snapshot import Latencies, Requests, RouteTotals
-from kvtop.model.events import OTHER_ROUTES, RouteStats, ServedRequests
+from kvtop.model.events import OTHER_ROUTES, Outcomes, RouteStats, ServedRequests
 from kvtop.util.sanitize import safe_text
 
 BUCKET_BOUNDS = (
@@ -100,6 +100,7 @@ class _RouteCounter:
     def __init__(self) -> None:
         self._counts = [0.0] * len(BUCKET_BOUNDS)
         self._seconds = 0.0
+        self._outcomes = Outcomes()
         self._abandoned = 0.0
         self._errors = 0.0
 
@@ -109,14 +110,16 @@ class _RouteCounter:
             estimate = count * scale
             self._counts[bisect_left(BUCKET_BOUNDS, seconds)] += estimate
             self._seconds += estimate * seconds
+        self._outcomes += route.outcomes.scaled(scale)
         self._abandoned += route.abandoned * scale
         self._errors += route.errors * scale
 
     def totals(self) -> RouteTotals:
         cumulative = map(round, accumulate(self._counts))
         buckets = tuple(zip(BUCKET_BOUNDS, cumulative, strict=True))
+        errors = round(self._errors) if self._errors or self._outcomes.succeeded else None
         return RouteTotals(
-            Latencies(buckets, self._seconds), round(self._abandoned), round(self._errors)
+            Latencies(buckets, self._seconds), self._outcomes, round(self._abandoned), errors
         )
 
 

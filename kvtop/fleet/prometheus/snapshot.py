@@ -9,7 +9,7 @@ from msgspec import Struct, field
 
 from kvtop.diagnosis.model import Severity
 from kvtop.fleet.push_status import PushStatus
-from kvtop.model.events import NodeStatus, ThreadState
+from kvtop.model.events import NodeStatus, Outcomes, ThreadState
 
 MAX_AGE_SECONDS = 30.0
 """Seconds after which a measurement is stale. Collectors report every second or two, so one that is
@@ -28,8 +28,10 @@ class RouteTotals(Struct, frozen=True):
     """All requests of one route so far."""
 
     latencies: Latencies
+    outcomes: Outcomes
     abandoned: int
-    errors: int
+    errors: int | None
+    """None until the status of a response was seen."""
 
 
 class Requests(Struct, frozen=True):

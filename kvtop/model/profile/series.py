@@ -9,6 +9,7 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
+from itertools import compress, pairwise
 from math import inf, isnan, nan
 
 from msgspec import Struct
@@ -70,6 +71,19 @@ class Series:
         first = max(0, bisect_left(self._times, start) - int(with_previous))
         values = [None if isnan(value) else value for value in self._values[first:]]
         return list(zip(self._times[first:], values, strict=True))
+
+    def coarsen(self, step: float) -> None:
+        """Keep only the highest point, and the last point of every ``step`` seconds."""
+        kept = _ends_of_steps(self._times, step)
+        if (highest := self.highest) is not None:
+            kept[self._values.index(highest)] = True
+        self._times = array("d", compress(self._times, kept))
+        self._values = array("d", compress(self._values, kept))
+
+
+def _ends_of_steps(times: Sequence[float], step: float) -> list[bool]:
+    """Return for each time whether it is the last one within its ``step`` seconds."""
+    return [time // step != following // step for time, following in pairwise((*times, inf))]
 
 
 def _none_if_nan(value: float) -> float | None:
@@ -164,6 +178,16 @@ class Cumulative:
         """Return the times of the first and last point in a range, or [] if it has no points."""
         first, last = bisect_left(self._times, start), bisect_right(self._times, end) - 1
         return [self._times[first], self._times[last]] if first <= last else []
+
+    def coarsen(self, step: float) -> None:
+        """Merge the intervals of every ``step`` seconds. The total and the gaps stay the same."""
+        kept = _ends_of_steps(self._times, step)
+        for index, (previous, segment) in enumerate(pairwise((-1, *self._segments))):
+            if previous != segment:
+                kept[index - 1] = kept[index] = True
+        self._times = array("d", compress(self._times, kept))
+        self._totals = array("d", compress(self._totals, kept))
+        self._segments = array("i", compress(self._segments, kept))
 
     def _is_out_of_order(self, time: float) -> bool:
         return bool(self._times) and time <= self._times[-1]

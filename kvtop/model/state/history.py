@@ -10,7 +10,7 @@ import zlib
 from collections import defaultdict, deque
 from collections.abc import Collection, Iterable, Sequence
 from functools import partial
-from itertools import starmap
+from itertools import groupby, starmap
 from math import inf
 from typing import Generic, TypeVar
 
@@ -64,7 +64,6 @@ _MAX_ACTIVE_PROCESSES = 300
 """The most processes whose activity is kept. It must exceed the maximum number of targets, or each
 poll would evict the previous poll's data.
 """
-_MAX_TIME_SPANS = 100
 _MIN_RELATIVE_COVERAGE = 0.9
 """A new, non-empty trace result replaces the one in `TraceReadings.most_complete` if it covers at
 least this fraction of the old result's duration.
@@ -135,7 +134,8 @@ class ObservedRequests:
     """
     RECENT_SECONDS = 30.0
     """The age at which a batch is compressed. When `MAX_SIZE` is exceeded, batches past this age
-    are evicted first, starting with those whose requests were fastest.
+    are evicted first, starting with those whose requests were fastest. Of a whole run, every part
+    must stay represented, so `coarsen` is used instead.
     """
 
     def __init__(self, seconds: float) -> None:
@@ -143,12 +143,16 @@ class ObservedRequests:
         self.revision = next_revision()
         self._seconds = seconds
         self._size = 0
+        self._step = 0.0
 
     def add(self, batch: RequestObservations) -> None:
         """Append a batch, and evict batches that are too old or push the total past `MAX_SIZE`."""
         self.items.append(KeptBatch(batch))
         self.revision = next_revision()
         self._size += batch.size
+        if self._seconds == inf:
+            self._keep_whole_run()
+            return
         while self.items[0].time < batch.time - self._seconds:
             self._drop(self.items[0])
         old = [item for item in self.items if item.time < batch.time - self.RECENT_SECONDS]
@@ -156,9 +160,23 @@ class ObservedRequests:
             dropped = min(old, key=lambda item: item.longest, default=self.items[0])
             old = [item for item in old if item is not dropped]
             self._drop(dropped)
-        if self._seconds < inf:  # A replay holds all events anyway.
-            for item in old:
-                item.compress()
+        for item in old:
+            item.compress()
+
+    def coarsen(self, step: float) -> None:
+        """From now on, keep only the batch with the slowest request of every ``step`` seconds."""
+        self._step = max(self._step, step)
+        steps = groupby(self.items, key=lambda item: item.time // self._step)
+        self.items = [max(same, key=lambda item: item.longest) for _, same in steps]
+        self._size = sum(item.size for item in self.items)
+        self.revision = next_revision()
+
+    def _keep_whole_run(self) -> None:
+        newest = self.items[-2:]
+        if self._step and newest[1:] and len({item.time // self._step for item in newest}) == 1:
+            self._drop(min(newest, key=lambda item: item.longest))
+        while self._size > self.MAX_SIZE and self._step <= self.items[-1].time - self.items[0].time:
+            self.coarsen(2 * max(self._step, 1.0))
 
     def _drop(self, item: KeptBatch) -> None:
         self.items.remove(item)
@@ -223,6 +241,10 @@ class CounterHistory:
     def total(self, label: str, event: str) -> Cumulative | None:
         """Return a counter's running total over time, or None before its first value."""
         return self._totals.get((label, event))
+
+    def all_series(self) -> list[Series | Cumulative]:
+        """Return the rates and the running totals of all counters."""
+        return [*self._rates.values(), *self._totals.values()]
 
     def is_estimate(self, label: str, event: str, since: float = -inf) -> bool:
         """Return whether a counter's total after ``since`` (monotonic seconds) is inexact.
@@ -301,7 +323,7 @@ class ThroughputHistory:
         for route in routes:
             histogram.merge(served.latencies_of(route))
         responses = round(sum(map(served.responses_of, routes)))
-        abandoned = sum(route.abandoned for route in routes)
+        failed = round(sum(served.outcomes_of(route).failed for route in routes))
         for route in routes:
             for age in route.unanswered_seconds:
                 histogram.add(age)
@@ -309,7 +331,7 @@ class ThroughputHistory:
             served.time,
             served.interval,
             operations=responses,
-            errors=abandoned,
+            errors=failed,
             reads=0,
             writes=0,
             p50=histogram.quantile(0.5),
@@ -317,7 +339,7 @@ class ThroughputHistory:
             p999=histogram.quantile(0.999),
             clients=0,
             total_operations=responses + (self.last.total_operations if self.last else 0),
-            total_errors=abandoned + (self.last.total_errors if self.last else 0),
+            total_errors=failed + (self.last.total_errors if self.last else 0),
         )
         self.add(stats)
 
@@ -325,8 +347,8 @@ class ThroughputHistory:
 class TimeSpans:
     """A list of time periods, such as those in which perf was sampling."""
 
-    def __init__(self) -> None:
-        self._spans: deque[tuple[float, float]] = deque(maxlen=_MAX_TIME_SPANS)
+    def __init__(self, max_spans: int = 100) -> None:
+        self._spans: deque[tuple[float, float]] = deque(maxlen=max_spans)
 
     def add(self, since: float, until: float) -> None:
         """Add a period, merging it with the newest one if they overlap."""
@@ -483,6 +505,10 @@ class ClusterHistory(Struct):
     points: int
     revision: int = field(default_factory=next_revision)
     nodes: dict[str, NodeStatus] = field(default_factory=dict)
+    requests: dict[str, Cumulative] = field(default_factory=dict)
+    """The reads and writes of each node's clients, if the node counts them."""
+    failures: dict[str, Cumulative] = field(default_factory=dict)
+    """The requests that each node has answered with a server error, if the node counts them."""
     fdatasyncs: dict[str, Cumulative] = field(default_factory=dict)
     fdatasync_seconds: dict[str, Cumulative] = field(default_factory=dict)
     commits: dict[str, Series] = field(default_factory=dict)
@@ -573,6 +599,7 @@ class ClusterHistory(Struct):
         self._add_role(status, previous)
         self._add_commit(status, previous)
         self._add_fdatasyncs(status)
+        self._add_requests(status)
         self._add_connectivity(status)
         leader = self.leader
         if leader is None:
@@ -600,6 +627,16 @@ class ClusterHistory(Struct):
             self.commits[status.name] = Series(self.points)
         if status.commit is not None:
             self.commits[status.name].append(status.time, status.commit)
+
+    def _add_requests(self, status: NodeStatus) -> None:
+        if not status.has_answered:
+            return
+        if status.reads is not None or status.writes is not None:
+            requests = self.requests.setdefault(status.name, Cumulative(self.points))
+            requests.add_total(status.time, (status.reads or 0) + (status.writes or 0))
+        if status.failed_requests is not None:
+            failures = self.failures.setdefault(status.name, Cumulative(self.points))
+            failures.add_total(status.time, status.failed_requests)
 
     def _add_fdatasyncs(self, status: NodeStatus) -> None:
         self.syncs.setdefault(status.name, SyncHistory()).add_status(status)

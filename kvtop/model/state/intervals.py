@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
 from functools import lru_cache
+from itertools import groupby
+from math import inf
 
 from msgspec import Struct, field
 
@@ -21,6 +24,9 @@ _NUMBERS_PER_INTERVAL = 5
 _END, _WAKER = 1, 3
 _ROUNDING_SECONDS = 0.5e-6
 """The tolerance for comparing times, because recordings round to microseconds."""
+_MAX_CAUSES_PER_SUM = 8
+"""How many combinations of state, awaited object and waker `IntervalList.sum_up` keeps apart in one
+step. Of the others, it keeps only the state."""
 
 _Wait = tuple[KernelState, WaitObject | None]
 
@@ -78,6 +84,30 @@ class IntervalList(Struct):
         count = self._count_ended_by(ended_by)
         del self._numbers[: _NUMBERS_PER_INTERVAL * count]
         del self._waits[:count]
+
+    def sum_up(self, step: float) -> None:
+        """Replace the intervals that end within the same ``step`` seconds by their sums."""
+        intervals = self.overlapping(-inf, inf)
+        self.forget(inf)
+        for _, same in groupby(intervals, key=lambda interval: interval.end // step):
+            for interval in self._sums(list(same)):
+                self.insert(interval)
+
+    def _sums(self, intervals: Sequence[ThreadInterval]) -> Iterator[ThreadInterval]:
+        causes = defaultdict[tuple[KernelState, WaitObject | None, int], list[ThreadInterval]](list)
+        for interval in intervals:
+            causes[interval.state, interval.waits_on, interval.waker].append(interval)
+        longest_first = sorted(causes, key=lambda cause: -sum(i.seconds for i in causes[cause]))
+        for state, waits_on, waker in longest_first[_MAX_CAUSES_PER_SUM:]:
+            parts = causes.pop((state, waits_on, waker))
+            causes[state, None, 0] += parts
+        span = min(interval.start for interval in intervals), intervals[-1].end
+        for (state, waits_on, waker), parts in causes.items():
+            seconds = sum(part.seconds for part in parts)
+            delay = max(part.longest_delay for part in parts)
+            yield ThreadInterval(
+                self.pid, self.tid, *span, seconds, state, self.precision, waits_on, waker, delay
+            )
 
     def _count_ended_by(self, time: float) -> int:
         numbers = self._numbers

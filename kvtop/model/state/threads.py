@@ -39,6 +39,10 @@ readings and samples needed to analyze them individually.
 _SHARE_FORGOTTEN_AT_ONCE = 0.1
 """The fraction of the history to evict at a time. Eviction is batched because it visits every
 thread."""
+_FIRST_SUM_STEP_SECONDS, _MAX_SUM_STEP_SECONDS = 1.0, 86400.0
+"""The shortest and the longest time over which the intervals of a whole run are summed up."""
+_SHARE_LEFT_BY_SUMS = 0.75
+"""The fraction of the room for intervals that may remain in use after they were summed up."""
 _MAX_REMEMBERED_CHANGES = 10_000
 _MAX_COMMANDS_OF_THREAD = 8
 """How many command lines are kept per thread. Wrappers such as env and nice exec a few in a row."""
@@ -138,7 +142,8 @@ class ObservedProcess(Struct, eq=False):
 class ThreadHistory:
     """The threads seen in the last ``seconds``, with their state intervals.
 
-    Old data is dropped sooner if there are too many threads or intervals.
+    Old data is dropped sooner if there are too many threads or intervals. If ``seconds`` is
+    infinite, intervals are first summed up over ever longer steps, which keeps the threads' totals.
     """
 
     def __init__(
@@ -156,6 +161,7 @@ class ThreadHistory:
         self._max_intervals = max_intervals
         self._max_threads = max_threads
         self._interval_count = 0
+        self._sum_step = _FIRST_SUM_STEP_SECONDS
         self._expired_until = -inf
         self._changes = deque([(self.revision, inf)], maxlen=1 + _MAX_REMEMBERED_CHANGES)
         """A log of (revision, earliest time affected). The first entry only marks the revision
@@ -304,9 +310,29 @@ class ThreadHistory:
             times += [process.end for process in self.processes.values() if not process.threads]
             self._forget_threads(sorted(times)[-int(kept_share * self._max_threads) - 1])
         if self._interval_count > self._max_intervals:
-            ends = sorted(end for intervals in self._interval_lists() for end in intervals.ends)
-            dropped = ends[: -int(kept_share * self._max_intervals)]
-            self._forget_intervals(max(dropped, default=-inf))
+            if self._seconds == inf:
+                self._sum_up_intervals()
+            else:
+                self._forget_oldest_intervals(kept_share)
+
+    def _sum_up_intervals(self) -> None:
+        lists = self._interval_lists()
+        while True:
+            for intervals in lists:
+                intervals.sum_up(self._sum_step)
+            self._interval_count = sum(map(len, lists))
+            has_room = self._interval_count <= _SHARE_LEFT_BY_SUMS * self._max_intervals
+            if has_room or self._sum_step >= _MAX_SUM_STEP_SECONDS:
+                break
+            self._sum_step *= 4
+        if not has_room:  # Too many threads have lived only briefly.
+            self._forget_oldest_intervals(_SHARE_LEFT_BY_SUMS)
+        self.note_change(-inf)
+
+    def _forget_oldest_intervals(self, kept_share: float) -> None:
+        ends = sorted(end for intervals in self._interval_lists() for end in intervals.ends)
+        dropped = ends[: -int(kept_share * self._max_intervals)]
+        self._forget_intervals(max(dropped, default=-inf))
 
     def _forget_threads(self, last_seen_by: float) -> None:
         for thread in list(self.by_tid.values()):

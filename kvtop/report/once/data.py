@@ -17,7 +17,7 @@ from kvtop.analysis.profiles import Measure, profile_of
 from kvtop.analysis.rates import cpu_cores
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import traffic_in
-from kvtop.analysis.run_metrics import client_totals
+from kvtop.analysis.run_metrics import client_totals, failed_operations
 from kvtop.analysis.services import machine_means
 from kvtop.diagnosis.explain import explain
 from kvtop.diagnosis.model import Diagnosis
@@ -81,8 +81,9 @@ def make_report(session: Session, scope: Scope, diagnosis: Diagnosis | None = No
         wall_time=located_rows(diagnosis.breakdown.active, SourceLocator(state)),
         overhead=state.overhead,
         collectors=dict(state.collectors),
+        clients=client_totals(state, start),
         source_line=_source_line(state, diagnosis),
-        node_figures=figures_by_node(state),
+        node_figures=figures_by_node(state, start),
         node_metrics=current_metrics(state),
         links=link_figures(state),
         cpu_cores=cpu_cores(state, start, end),
@@ -118,7 +119,7 @@ def _load(state: RunState) -> LoadTotals | None:
         return None
     return LoadTotals(
         operations=clients.operations,
-        errors=history.last.total_errors,
+        errors=failed_operations(state),
         seconds=clients.seconds,
         rate=clients.rate,
         p50=_percentile_range(clients.p50, history.p50.highest),

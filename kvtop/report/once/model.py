@@ -8,6 +8,7 @@ from msgspec import Struct
 
 from kvtop.analysis.cluster.links import LinkFigures
 from kvtop.analysis.cluster.node_figures import NodeFigures
+from kvtop.analysis.run_metrics import ClientLoad
 from kvtop.analysis.wall_time.rows import BreakdownRow
 from kvtop.diagnosis.model import Diagnosis
 from kvtop.model.events import (
@@ -62,7 +63,7 @@ class LoadTotals(Struct, frozen=True):
     """The stress clients' totals for the whole run. The fields are keys of ``--json``."""
 
     operations: float
-    errors: int
+    errors: int | None
     seconds: float
     rate: float | None
     p50: PercentileRange | None
@@ -102,6 +103,7 @@ class RunReport(Struct, frozen=True):
     nodes: Sequence[NodeStatus]
     usage: Sequence[ProcessUsage]
     stress: StressStats | None
+    """The clients' newest report, which says what kind of load there is."""
     requests: RequestSummary | None
     counters: Sequence[CounterReading]
     profile: ProfileSummary
@@ -109,6 +111,8 @@ class RunReport(Struct, frozen=True):
     wall_time: Sequence[BreakdownRow]
     overhead: Overhead | None
     collectors: Mapping[str, CollectorStatus]
+    clients: ClientLoad | None = None
+    """The clients' throughput and latency over the time that the report covers."""
     source_line: str = ""
     """The location and text of the source line that the diagnosis points to. Only set when
     profiling a command.

@@ -14,8 +14,8 @@ from kvtop.report.queries.names import is_name_of, unknown_name
 from kvtop.report.sections.requests import route_table_block
 from kvtop.report.tables import waterfall
 from kvtop.report.tables.route_table import shown_table
-from kvtop.report.tables.routes import errors_text, method_text, pauses_text, route_row
-from kvtop.util.formatting import duration_text, plural, rounded_number
+from kvtop.report.tables.routes import method_text, pauses_text, row_in
+from kvtop.util.formatting import duration_text, plural
 
 _MAX_TABLE_ROWS = 8
 _MAX_REQUESTS = 3
@@ -33,7 +33,7 @@ def route_blocks(state: RunState, name: str) -> list[Block]:
         raise unknown_name("route", name, ())
     route = _find(traffic, name)
     functions = FunctionFinder(state, SampleFilter())
-    blocks: list[Block] = [Text(_headline(route), is_strong=True)]
+    blocks: list[Block] = [Text(_headline(traffic, route), is_strong=True)]
     if pauses := pauses_text(traffic.traced_share):
         blocks.append(Text(f"Requests were {method_text(traffic)}. {pauses}"))
     if route.is_long_poll:
@@ -66,14 +66,14 @@ def _find(traffic: Traffic, name: str) -> Route:
     return fitting[0]
 
 
-def _headline(route: Route) -> str:
-    row, facts = route_row(route), []
+def _headline(traffic: Traffic, route: Route) -> str:
+    row, facts = row_in(traffic, route), []
     if row.rate is not None:
-        facts.append(f"{rounded_number(row.rate)} req/s")
+        facts.append(f"{row.rate_text} req/s")
     latencies = {"p50": row.p50, "p99": row.p99, "max": row.max}
     facts += (f"{name} {duration_text(value)}" for name, value in latencies.items() if value)
-    if row.errors:
-        facts.append(f"errors {errors_text(row.error_share)}")
+    if row.failed or row.unseen:
+        facts.append(f"errors {row.errors_text}")
     return f"{route.name}: {', '.join(filter(None, (*facts, row.remark)))}"
 
 

@@ -6,6 +6,7 @@ from kvtop.analysis.fleet import MAX_INCIDENTS, MAX_ROUTES, FleetDetails
 from kvtop.analysis.requests.routes import Route
 from kvtop.report.blocks import Block, Table, code_columns, number_columns, text_columns
 from kvtop.report.sections.environment import utc_text
+from kvtop.report.tables.routes import route_row
 from kvtop.util.formatting import duration_text, integer_text, number, rounded_number, span_text
 
 
@@ -30,7 +31,7 @@ def endpoints(fleet: FleetDetails) -> list[Block]:
         return []
     columns = [
         *code_columns("Endpoint"),
-        *number_columns("Requests", "req/s per host", "p50", "p99", "Max"),
+        *number_columns("Requests", "req/s per host", "p50", "p99", "Max", "Errors"),
     ]
     is_cut = len(fleet.routes) == MAX_ROUTES
     caption = f"The {MAX_ROUTES} busiest endpoints" if is_cut else "Requests of all hosts"
@@ -43,6 +44,7 @@ def _cells(route: Route) -> list[str]:
         integer_text(route.count),
         rounded_number(route.rate),
         *map(duration_text, (route.p50, route.p99, route.max)),
+        route_row(route).errors_text,
     ]
 
 

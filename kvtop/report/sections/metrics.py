@@ -9,7 +9,7 @@ from kvtop.analysis import time_series
 from kvtop.analysis.load import load_of_run
 from kvtop.analysis.rates import cpu_cores, event_rate, event_ratio, own_cpu_cores
 from kvtop.analysis.requests.routes import Route, served_traffic
-from kvtop.analysis.run_metrics import ClientLoad, client_totals, fdatasync_p99
+from kvtop.analysis.run_metrics import ClientLoad, client_totals, failed_operations, fdatasync_p99
 from kvtop.formats.model import measures_cpu_time
 from kvtop.model.events import Role
 from kvtop.model.events.perf_names import RATIOS, parse_event
@@ -39,7 +39,6 @@ from kvtop.util.formatting import (
     number,
     percent_text,
     plural,
-    rounded_number,
     size_text,
     span_text,
 )
@@ -112,7 +111,7 @@ def _request_tiles(state: RunState) -> list[Tile]:
         measured += f", {method_text(traffic)}"
     latencies = f"p50 {duration_text(total.p50)}, max {duration_text(total.max)}"
     result = [
-        Tile("Throughput", f"{rounded_number(total.rate)} req/s", measured),
+        Tile("Throughput", f"{total.rate_text} req/s", measured),
         Tile("p99", duration_text(total.p99), latencies),
     ]
     cores = cpu_cores(state)
@@ -225,14 +224,17 @@ def _client_table(recorded: RecordedRun, clients: ClientLoad, load: Route | Clie
     worst_at = MISSING if clients.worst_at is None else moment(clients.worst_at - recorded.start)
     worst_p99 = f"worst {duration_text(clients.worst_p99)} at {worst_at}"
     basis = "of all requests" if isinstance(load, Route) else "median of the intervals"
+    errors = failed_operations(recorded.state)
     requests = clients.operations + clients.errors
-    error_rate = f"{percent_text(clients.errors / requests, 2)} of requests" if requests else ""
+    error_rate = "not seen" if errors is None else ""
+    if errors is not None and requests:
+        error_rate = f"{percent_text(errors / requests, 2)} of requests"
     rate_range = f"{integer_text(clients.min_rate)} to {integer_text(clients.max_rate)}"
     reads_and_writes = f"{clients.reads:,} reads, {clients.writes:,} writes"
     rows = [
         ("Operations", f"{clients.operations:,}", reads_and_writes),
         ("Throughput", f"{integer_text(load.rate)}/s", f"intervals range from {rate_range}"),
-        ("Errors", f"{clients.errors:,}", error_rate),
+        ("Errors", integer_text(errors), error_rate),
         ("p50", duration_text(load.p50), basis),
         ("p99", duration_text(load.p99), f"{basis}; {worst_p99}"),
         ("p99.9", duration_text(load.p999), basis),

@@ -87,7 +87,14 @@ def _nodes(state: RunState) -> list[Block]:
     if figures := figures_by_node(state):
         nodes = [state.cluster.nodes[name] for name in figures]
         links = link_figures(state)
-        tables.append(node_figure_table(nodes, figures, links, "Nodes in the last seconds"))
+        tables.append(
+            node_figure_table(
+                nodes,
+                figures,
+                links,
+                "Req/s and CPU of the whole run, and the rest of the last seconds",
+            )
+        )
         if links:
             tables.append(link_table(links, "Links in the last seconds"))
     return tables

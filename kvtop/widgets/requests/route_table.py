@@ -17,8 +17,8 @@ from kvtop.model.events import PORT_PREFIX, REQUEST_TRACER, UNIX_SOCKET
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.request_labels import shorten_request
 from kvtop.report.tables.route_table import ShownTable, TableLine, route_title, shown_table
-from kvtop.report.tables.routes import RouteRow, errors_text, route_row
-from kvtop.util.formatting import duration_text, rounded_number
+from kvtop.report.tables.routes import RouteRow, row_in
+from kvtop.util.formatting import duration_text
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.interfaces import RunViewer
 from kvtop.widgets.requests.slowest import function_finder
@@ -92,14 +92,14 @@ class RouteTablePane(LiveTable[_Line]):
 
     @override
     def update_data(self) -> None:
-        route = self._find_route()
-        if route is None:
+        traffic, route = self._viewer.session.traffic(self._viewer.scope), self._find_route()
+        if traffic is None or route is None:
             self.table, self._shown, self._summary = RouteTable(), None, None
             self.update_items([])
             return
         functions = function_finder(self._viewer)
         self.table = functions.named(route.table)
-        self._summary, self._heading = route_row(route), route_title(route, self.table)
+        self._summary, self._heading = row_in(traffic, route), route_title(route, self.table)
         self._shown = shown_table(self.table, functions, _MAX_ROWS, previous=self._shown)
         self.update_items([_Line(*line) for line in self._shown.lines()])
 
@@ -197,10 +197,10 @@ class RouteTablePane(LiveTable[_Line]):
         if row is None or row.rate is None or not row.count:
             return []
         return [
-            text_label(f"{rounded_number(row.rate)} req/s", "bold"),
+            text_label(f"{row.rate_text} req/s", "bold"),
             value_label("p50", duration_text(row.p50)),
             value_label("p99", duration_text(row.p99)),
-            value_label("errors", errors_text(row.error_share), "bad" if row.errors else "bold"),
+            value_label("errors", row.errors_text, "bad" if row.failed else "bold"),
         ]
 
     @override
@@ -210,7 +210,11 @@ class RouteTablePane(LiveTable[_Line]):
             return [window]
         # The remark about requests that the latencies exclude is too long for the top border.
         remark = "" if self._summary.rate is None else self._summary.remark
-        caveats = [text_label(remark, "bad bold")] if remark else []
+        caveats = (
+            [text_label(remark, "bad bold" if self._summary.abandoned else "bold")]
+            if remark
+            else []
+        )
         return [*caveats, window, text_label(self._shown.basis)]
 
     @override

@@ -21,8 +21,8 @@ from kvtop.analysis.requests.routes import (
     Traffic,
 )
 from kvtop.model.events import REQUEST_TRACER
-from kvtop.report.tables.routes import RouteRow, errors_text, method_text, shares_text, traffic_rows
-from kvtop.util.formatting import MISSING, duration_text, rounded_number
+from kvtop.report.tables.routes import RouteRow, method_text, shares_text, traffic_rows
+from kvtop.util.formatting import duration_text
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.interfaces import RunViewer
 from kvtop.widgets.toolkit.border import Label, key_label, text_label
@@ -66,7 +66,7 @@ class RoutesPane(LiveTable[RouteRow]):
         ColumnLayout("p50", "p50", 6, rank=2),
         ColumnLayout("p99", "p99", 6),
         ColumnLayout("max", "max", 6, rank=4),
-        ColumnLayout("errors", "errors", 6, rank=1),
+        ColumnLayout("errors", "errors", 8, rank=1),
         ColumnLayout("time", "time of slowest requests", 27, rank=3, align_right=False, grow=1),
     )
 
@@ -103,7 +103,7 @@ class RoutesPane(LiveTable[RouteRow]):
         for name, _ in (largest for row in rows for largest in row.time_shares[:1]):
             if name in QUEUES:
                 self._caption_width = max(self._caption_width, len(shares_text([(name, 1.0)])))
-        self._has_had_errors |= any(row.errors for row in rows)
+        self._has_had_errors |= any(row.failed for row in rows)
         self.update_items(rows)
         self._assign_upstream_styles()
 
@@ -147,17 +147,18 @@ class RoutesPane(LiveTable[RouteRow]):
 
     @override
     def row(self, item: RouteRow) -> Row:
-        rate = MISSING if item.rate is None else rounded_number(item.rate)
         is_slowest = len(self.items) > 1 and item.p99 == self._highest_p99
         return {
             "name": Cell(
                 safe_text(item.name), "bold" if _is_measured(item) else "dim", is_request=True
             ),
-            "rate": Cell(rate, value=item.rate),
+            "rate": Cell(item.rate_text, value=item.rate),
             "p50": value_cell(duration_text, item.p50),
             "p99": value_cell(duration_text, item.p99, "second bold" if is_slowest else ""),
             "max": value_cell(duration_text, item.max, "dim"),
-            "errors": value_cell(errors_text, item.error_share, "bad" if item.errors else "dim"),
+            "errors": Cell(
+                item.errors_text, "bad" if item.failed else "dim", value=item.failed_share
+            ),
             "time": Cell("", value=item.p99, draw=partial(self._time_spans, item)),
         }
 
@@ -166,7 +167,8 @@ class RoutesPane(LiveTable[RouteRow]):
         caption, style = safe_text(shares_text(row.time_shares[:1])), "dim"
         if row.remark:
             caption = row.remark
-            style = "bad" if row.unanswered or row.abandoned else "dim"
+            is_stalled = row.unanswered and not row.count
+            style = "bad" if row.abandoned else "warn" if is_stalled else "dim"
         if not row.p99:
             return [(fit(caption, width), style)]
         bar_width = max(_MIN_BAR_WIDTH, width - self._caption_width - 1)
@@ -188,7 +190,7 @@ class RoutesPane(LiveTable[RouteRow]):
         labels = []
         if traffic is not None:
             if unanswered := traffic.total.unanswered:
-                labels.append(text_label(f"{unanswered:,} unanswered", "bad bold"))
+                labels.append(text_label(f"{unanswered:,} in progress"))
             if traffic.multiplexed and traffic.routes:
                 labels.append(text_label("partly not measurable", "warn"))
             labels.append(text_label(method_text(traffic)))

@@ -52,10 +52,10 @@ def test_a_gain_is_not_better_if_more_requests_may_fail() -> None:
     )
 
 
-def test_a_rare_failure_is_no_change() -> None:
-    after = Service(failed=[0.0] * 9 + [0.001])
+def test_one_more_rare_failure_is_no_change() -> None:
+    before, after = Service(failed=[0.0] * 9 + [0.001]), Service(failed=[0.0] * 8 + [0.001] * 2)
 
-    assert headline(compared(Service(), after)) == "No significant change"
+    assert headline(compared(before, after)) == "No significant change"
 
 
 def test_failures_on_both_sides_are_mentioned() -> None:

@@ -16,6 +16,7 @@ from kvtop.model.events import Marker, MarkerKind, ServedRequests
 from kvtop.model.state.run_state import RunState
 from tests.factories.run import START, fill, make_state
 from tests.factories.server import ITEMS, LONG_POLL, STUCK, route, server_state
+from tests.factories.watched_cluster import Watched
 
 
 def alert_text(condition: str, state: RunState, since: float = START + 50) -> str | None:
@@ -33,7 +34,7 @@ def state() -> RunState:
     [
         ("p99>20ms", "p99 27 ms"),
         ("p99>1s", None),
-        ("p50 < 10 ms", "p50 2.2 ms"),
+        ("p50 < 10 ms", "p50 1.7 ms"),
         ("request>4ms", "request 4.2 ms"),
         ("errors>1", None),
         ("cpu>90%", "cpu 178%"),
@@ -164,3 +165,38 @@ def test_a_measured_request_meets_the_condition_on_single_requests() -> None:
     state = server_state([ITEMS, LONG_POLL, route("GET /report", 1, 2.0)])
 
     assert alert_text("request>1s", state) == "request 2 s"
+
+
+@pytest.mark.parametrize("kind", ["errors", "abandoned"])
+def test_every_kind_of_failed_request_meets_a_condition_on_errors(kind: str) -> None:
+    assert alert_text("errors>1", server_state([replace(ITEMS, **{kind: 5})])) == (
+        "errors 5 per second"
+    )
+
+
+def test_errors_are_not_missed_if_a_later_interval_arrives_before_the_poll() -> None:
+    state = server_state([replace(ITEMS, errors=5)])
+    state.apply(ServedRequests(START + 61, 1.0, 1.0, (ITEMS,)))
+
+    assert alert_text("errors>1", state, START + 59) is not None
+
+
+def test_requests_that_the_nodes_of_a_cluster_fail_are_errors() -> None:
+    cluster = Watched()
+    cluster.nodes["n1"].failed = 5
+    cluster.run(5)
+
+    assert alert_text("errors>1", cluster.state, cluster.now - 3) == "errors 5 per second"
+
+
+def test_one_fast_second_meets_a_lower_limit_on_a_percentile() -> None:
+    state = server_state([route("GET /", 10, 0.05)])
+    state.apply(ServedRequests(START + 61, 1.0, 1.0, (ITEMS,)))
+
+    assert alert_text("p99<10ms", state) == "p99 2 ms"
+
+
+@pytest.mark.parametrize("text", ["request<10ms", "errors<1", "cpu-wait<5%", "cpu<0%"])
+def test_a_lower_limit_that_cannot_mean_an_incident_is_refused(text: str) -> None:
+    with pytest.raises(ValueError, match=r"only works with >|never be met"):
+        parse_condition(text)

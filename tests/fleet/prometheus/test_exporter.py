@@ -424,3 +424,16 @@ def test_a_route_in_use_displaces_the_paths_that_a_stranger_has_made_up() -> Non
     totals = counters.totals()
     assert totals is not None and ITEMS.name in totals.routes
     assert len(totals.routes.keys() - {OTHER_ROUTES}) == MAX_ROUTES
+
+
+def test_every_request_has_one_outcome() -> None:
+    scrape = Run().serve(replace(ITEMS, errors=2, abandoned=1, unseen=3)).scrape()
+
+    outcomes = scrape.by("outcome", "kvtop_request_outcomes_total")
+    assert outcomes == {"succeeded": ITEMS.count - 6, "failed": 3, "unseen": 3}
+
+
+def test_a_route_whose_statuses_are_not_seen_has_no_count_of_errors() -> None:
+    scrape = Run().serve(replace(ITEMS, unseen=ITEMS.count)).scrape()
+
+    assert not scrape.by("route", "kvtop_request_errors_total")

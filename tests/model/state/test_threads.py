@@ -72,7 +72,7 @@ def test_old_intervals_expire() -> None:
 
 
 def test_the_oldest_intervals_make_room() -> None:
-    history = ThreadHistory(inf, max_intervals=20)
+    history = ThreadHistory(600, max_intervals=20)
     for second in range(100):
         add_wait(history, second, second + 1)
     assert 18 <= len(waits(history)) <= 20 and waits(history)[-1].end == 100

@@ -18,7 +18,7 @@ from kvtop.model.profile.ring import SampleFilter
 from kvtop.report.sections.requests import route_table_block
 from kvtop.report.tables import route_table
 from kvtop.report.tables.route_table import ShownTable, route_title
-from kvtop.report.tables.routes import errors_text, route_row
+from kvtop.report.tables.routes import failures_text, route_row
 from tests.diagnosis.scenario import Scenario
 
 RENDER, PARSE = managed_frame("render", "/srv/a.py", 1), managed_frame("parse", "/srv/a.py", 2)
@@ -186,7 +186,7 @@ def test_a_live_row_is_folded_only_if_clearly_small(seconds: float, stays: bool)
     ("share", "text"), [(None, "–"), (0.0, "0%"), (1e-5, "<0.1%"), (0.004, "0.4%"), (0.25, "25%")]
 )
 def test_rare_errors_are_not_rounded_to_none(share: float | None, text: str) -> None:
-    assert errors_text(share) == text
+    assert failures_text(share, has_unseen=False) == text
 
 
 @pytest.mark.parametrize(("abandoned", "remark"), [(2, "waits by design"), (3, "or hang")])

@@ -22,6 +22,7 @@ from kvtop.model.profile.scope import shown_event_other_than_time
 from kvtop.model.state.run_state import RunState
 from kvtop.util.sanitize import safe_text
 
+_REQUEST_NUMBERS = "responses", "succeeded", "failed", "abandoned", "max_seconds"
 MAX_ROUTES = 100
 """Maximum number of named routes per batch. The rest are merged, because clients can create any
 number of routes."""
@@ -188,11 +189,14 @@ def _request_rows(routes: tuple[Route, ...], seconds: float) -> list[Row]:
     for rank, route in enumerate(routes):
         name = safe_text(route.name) if rank < MAX_ROUTES else OTHER_ROUTES
         key = name, route.is_long_poll
-        row = rows.setdefault(key, {"responses": 0.0, "abandoned": 0.0, "max_seconds": 0.0})
+        row = rows.setdefault(key, dict.fromkeys(_REQUEST_NUMBERS, 0.0))
         responses = route.rate * seconds
         scale = responses / route.count if route.count else 1.0
         row["responses"] += responses
         row["abandoned"] += route.abandoned * scale
+        if (outcomes := route.estimated_outcomes).total:
+            row["succeeded"] += responses * outcomes.succeeded / outcomes.total
+            row["failed"] += responses * outcomes.failed_share
         row["max_seconds"] = max(row["max_seconds"], route.histogram.maximum)
         histograms.setdefault(key, Counter()).update(route.ended.buckets)
     for (name, is_long_poll), row in rows.items():

@@ -7,7 +7,14 @@ from collections.abc import Sequence
 
 from kvtop.fleet.clickhouse.batch import RowBatch
 from kvtop.fleet.clickhouse.client import MAX_HASHES_PER_QUERY, ClickHouseClient, Row, quote
-from kvtop.fleet.clickhouse.schema import INCIDENTS, PROFILES, REQUESTS, STACKS
+from kvtop.fleet.clickhouse.schema import (
+    INCIDENTS,
+    OUTCOME_COLUMNS,
+    PROFILES,
+    REQUESTS,
+    STACKS,
+    has_outcomes,
+)
 
 
 def insert_batches(client: ClickHouseClient, batches: Sequence[RowBatch]) -> None:
@@ -23,6 +30,8 @@ def insert_batches(client: ClickHouseClient, batches: Sequence[RowBatch]) -> Non
         requests += [common | row for row in batch.requests]
         profiles += [common | row for row in batch.profiles]
         incidents += [common | row for row in batch.incidents]
+    if requests and not has_outcomes(client):
+        requests = [{key: row[key] for key in row.keys() - OUTCOME_COLUMNS} for row in requests]
     client.insert(REQUESTS.name, requests)
     client.insert(PROFILES.name, profiles)
     client.insert(INCIDENTS.name, incidents)
