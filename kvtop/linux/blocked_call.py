@@ -11,6 +11,7 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from kvtop.linux import syscall_names
+from kvtop.linux.credentials import is_32_bit_auxv
 from kvtop.linux.procfs import proc_bytes
 
 _SYSCALL_NAMES = syscall_names.names()
@@ -20,7 +21,8 @@ class BlockedCall(NamedTuple):
     """The system call that a thread is blocked in, with its arguments and registers."""
 
     name: str
-    """The system call's name. Empty if unknown, or outside a system call, as in a page fault."""
+    """The system call's name. Empty if unknown, as for a 32-bit program, or outside a system call,
+    as in a page fault."""
     arguments: tuple[int, ...]
     stack_pointer: int
     program_counter: int
@@ -31,7 +33,12 @@ def read_blocked_call(pid: int, tid: int) -> BlockedCall | None:
 
     Raises OSError if the thread has exited or may not be traced.
     """
-    return _parse(proc_bytes(f"{pid}/task/{tid}/syscall"))
+    thread = f"{pid}/task/{tid}"
+    call = _parse(proc_bytes(f"{thread}/syscall"))
+    if call is None or max(call.stack_pointer, call.program_counter) >> 32:
+        return call
+    # A 32-bit program numbers its system calls differently, and lays out their arguments otherwise.
+    return call._replace(name="") if is_32_bit_auxv(proc_bytes(f"{thread}/auxv")) else call
 
 
 @lru_cache(maxsize=1024)

@@ -21,6 +21,8 @@ CAP_SETGID = 1 << 6
 CAP_SETUID = 1 << 7
 CAP_SYS_PTRACE = 1 << 19
 CAP_SYS_ADMIN = 1 << 21
+_ENTRY_64, _ENTRY_32 = struct.Struct("=QQ"), struct.Struct("=II")
+"""An entry of the auxiliary vector: its type and its value."""
 
 # Entries of the auxiliary vector (getauxval(3)).
 _AT_UID, _AT_EUID, _AT_GID, _AT_EGID, _AT_SECURE = 11, 12, 13, 14, 23
@@ -115,11 +117,20 @@ def parse_auxv(auxv: bytes) -> dict[int, int]:
 
     The dict is empty during execve(2).
     """
-    for entry in struct.Struct("=QQ"), struct.Struct("=II"):
-        entries = dict(entry.iter_unpack(auxv[: len(auxv) - len(auxv) % entry.size]))
-        if _AT_SECURE in entries:
-            return entries
-    return {}
+    entries = dict(_entries(auxv, _ENTRY_32 if is_32_bit_auxv(auxv) else _ENTRY_64))
+    return entries if _AT_SECURE in entries else {}
+
+
+def is_32_bit_auxv(auxv: bytes) -> bool:
+    """Return whether an auxiliary vector is that of a 32-bit program.
+
+    The types are small numbers. Read with the wrong size, their upper halves hold values.
+    """
+    return any(kind >> 32 for kind, _ in _entries(auxv, _ENTRY_64))
+
+
+def _entries(auxv: bytes, entry: struct.Struct) -> Iterator[tuple[int, int]]:
+    return entry.iter_unpack(auxv[: len(auxv) - len(auxv) % entry.size])
 
 
 def has_capabilities(wanted: int) -> bool:
