@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+from collections.abc import Container
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
@@ -105,7 +107,7 @@ def _read_disks() -> dict[str, _Disk]:
 def _read_interfaces() -> dict[str, _Interface]:
     """Return the counters of physical interfaces, or else virtual ones, as in a container.
 
-    The loopback is excluded, and so are virtual bridge ports, which would be double counted.
+    The loopback is excluded, and so is an interface whose traffic another one counts too.
     """
     try:
         counters = psutil.net_io_counters(pernic=True, nowrap=False)
@@ -119,24 +121,36 @@ def _read_interfaces() -> dict[str, _Interface]:
     real = {
         name: interface for name, interface in interfaces.items() if _is_hardware("class/net", name)
     }
-    return real or {
-        name: interface for name, interface in interfaces.items() if not _is_bridge_port(name)
-    }
+    chosen = real or interfaces
+    return {name: chosen[name] for name in chosen if not _is_counted_by_other(name, chosen)}
 
 
-def _is_bridge_port(interface: str) -> bool:
-    # Not cached, because an interface can join or leave a bridge.
-    return _exists_in_sysfs("class/net", interface, "brport")
+def _is_counted_by_other(interface: str, interfaces: Container[str]) -> bool:
+    """Return whether one of ``interfaces`` counts this interface's traffic too.
+
+    A master, such as a bridge, a bond or Azure's synthetic interface, counts for the interfaces
+    that are enslaved to it. A stacked interface, such as a VLAN or a switch's port, uses a lower
+    one. The links are not cached, because they can change.
+    """
+    if _master_of(interface) in interfaces:
+        return True
+    with suppress(OSError):
+        links = os.listdir(f"/sys/class/net/{interface}")  # noqa: PTH208
+        lower = (link.removeprefix("lower_") for link in links if link.startswith("lower_"))
+        return any(name in interfaces and _master_of(name) != interface for name in lower)
+    return False
+
+
+def _master_of(interface: str) -> str:
+    with suppress(OSError):
+        return Path("/sys/class/net", interface, "master").readlink().name
+    return ""
 
 
 @lru_cache(maxsize=4096)
 def _is_hardware(directory: str, name: str) -> bool:
-    return _exists_in_sysfs(directory, name, "device")
-
-
-def _exists_in_sysfs(*parts: str) -> bool:
     with suppress(OSError):
-        return Path("/sys", *parts).exists()
+        return Path("/sys", directory, name, "device").exists()
     return False
 
 

@@ -83,9 +83,24 @@ def test_only_real_interfaces_count(root: Path) -> None:
     assert (activity.receive_rate, activity.send_rate) == (100, 300)
 
 
-def test_without_real_interfaces_the_port_of_a_bridge_does_not_count(root: Path) -> None:
-    (root / "sys/class/net/eth0/device").rmdir()
-    (root / "sys/class/net/veth0/brport").mkdir(parents=True)
+@pytest.mark.parametrize("are_real", [True, False])
+@pytest.mark.parametrize(
+    "links",
+    [
+        pytest.param({"veth0/master": "eth0", "eth0/lower_veth0": "veth0"}, id="enslaved"),
+        pytest.param({"veth0/lower_eth0": "eth0"}, id="stacked"),
+    ],
+)
+def test_traffic_that_passes_two_interfaces_counts_once(
+    root: Path, links: dict[str, str], are_real: bool
+) -> None:
+    interfaces = root / "sys/class/net"
+    (interfaces / "veth0/device").mkdir(parents=True)
+    if not are_real:
+        for device in interfaces.glob("*/device"):
+            device.rmdir()
+    for link, target in links.items():
+        (interfaces / link).symlink_to(f"../{target}")
 
     activity = measure(root, "net/dev", net_dev(1, 1), net_dev(201, 601))
 
