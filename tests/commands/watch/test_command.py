@@ -365,3 +365,7 @@ def has_samples(directory: Path) -> bool:
         return len(Recording.open(recordings_in(directory)[-1]).load_state().ring) > 5
     except (IndexError, RecordingError):
         return False  # The file has only just been created.
+
+
+def test_the_systemd_unit_may_read_the_kernels_log() -> None:
+    assert "DeviceAllow=/dev/kmsg r" in SYSTEMD_UNIT.read_text().splitlines()
