@@ -232,7 +232,8 @@ def read_memory_headroom(pid: int) -> int | None:
 def memory_headroom_of(directory: CgroupDirectory) -> int | None:
     """Return the bytes left below a cgroup's memory limit; None if it has none or is unreadable.
 
-    The page cache counts as free, because the kernel evicts it before it kills a process.
+    This is the limit at which the kernel kills a process, and not ``memory.high``. The page cache
+    counts as free, because the kernel evicts it first.
     """
     for limit_file, usage_file, prefix in (
         ("memory.max", "memory.current", ""),
@@ -249,6 +250,20 @@ def memory_headroom_of(directory: CgroupDirectory) -> int | None:
     return None
 
 
+def read_exceeded_memory_high(pid: int) -> int:
+    """Return the ``memory.high`` in bytes that one of a process's cgroups is above, or 0.
+
+    A cgroup stays above that limit only if its memory cannot be reclaimed. The kernel then delays
+    each thread that allocates more (cgroup-v2.rst).
+    """
+    for directory in _cgroup_directories(pid, "memory"):
+        with suppress(OSError, ValueError):
+            limit = int((directory / "memory.high").read_text())
+            if int((directory / "memory.current").read_text()) > limit:
+                return limit
+    return 0
+
+
 def read_memory_pressure(pid: int) -> tuple[int, int | None]:
     """Return the memory limit in bytes and the refault count of a cgroup that is near its limit.
 
@@ -258,6 +273,7 @@ def read_memory_pressure(pid: int) -> tuple[int, int | None]:
     """
     for directory in _cgroup_directories(pid, "memory"):
         for limit_file, usage_file, refaults in (
+            ("memory.high", "memory.current", "workingset_refault"),
             ("memory.max", "memory.current", "workingset_refault"),
             ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_workingset_refault"),
         ):

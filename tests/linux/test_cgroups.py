@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator, Mapping
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,7 @@ from kvtop.linux.cgroups import (
     is_frozen,
     most_limited_cpu_cgroup,
     read_cpu_limit,
+    read_exceeded_memory_high,
     read_memory_pressure,
 )
 from kvtop.linux.procfs import ProcStat, proc_text
@@ -50,6 +52,9 @@ def test_the_cpu_quota_and_throttled_time_are_read(
         ({"memory.max": "5000", "memory.current": "4900"}, (5000, 7)),
         ({"memory.max": "5000", "memory.current": "900"}, (0, None)),
         ({"memory.max": "max", "memory.current": "900"}, (0, None)),
+        ({"memory.max": "max", "memory.high": "5000", "memory.current": "4900"}, (5000, 7)),
+        ({"memory.max": "5000", "memory.high": "max", "memory.current": "4900"}, (5000, 7)),
+        ({"memory.max": "5100", "memory.high": "5000", "memory.current": "4900"}, (5000, 7)),
         ({"memory.limit_in_bytes": "5000", "memory.usage_in_bytes": "5000"}, (5000, 80)),
         ({}, (0, None)),
     ],
@@ -64,6 +69,18 @@ def test_a_cgroup_at_its_memory_limit_is_detected(
         (tmp_path / name).write_text(f"{text}\n")
     result = on_machine({"/sys/fs/cgroup": tmp_path}, lambda: read_memory_pressure(os.getpid()))
     assert result == expected
+
+
+@pytest.mark.live
+@pytest.mark.parametrize(("high", "expected"), [("4000", 4000), ("5000", 0), ("max", 0)])
+def test_a_cgroup_above_memory_high_is_detected(tmp_path: Path, high: str, expected: int) -> None:
+    (tmp_path / "memory").symlink_to(".")
+    (tmp_path / "memory.current").write_text("4900\n")
+    (tmp_path / "memory.high").write_text(f"{high}\n")
+
+    read = partial(read_exceeded_memory_high, os.getpid())
+
+    assert on_machine({"/sys/fs/cgroup": tmp_path}, read) == expected
 
 
 @pytest.mark.live

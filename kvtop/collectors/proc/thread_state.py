@@ -72,8 +72,11 @@ _CALLS_ON_A_FILE = READS.union(
     ("connect", "fsync", "fdatasync", "sync_file_range", "flock", "fcntl"),
 )
 _SLEEP_BY_STATE = {b"S": Sleep.INTERRUPTIBLE, b"T": Sleep.STOPPED, b"t": Sleep.STOPPED}
-_KERNEL_LOCK_FUNCTIONS = re.compile(rb"rwsem|mutex|m(un)?map|mprotect|madvise|do_exit|brk|lock_mm")
-"""Matches the kernel functions in which a thread waits for a lock, such as the mmap lock."""
+_KERNEL_LOCK_FUNCTIONS = re.compile(
+    rb"rwsem|mutex|m(un)?map|mprotect|madvise|do_exit|brk|lock_mm|over_high"
+)
+"""Matches the kernel functions in which a thread waits for a lock, such as the mmap lock, or is
+delayed because its cgroup is above ``memory.high``."""
 
 
 class PolledWait(Struct, frozen=True):
