@@ -15,7 +15,9 @@ from tests.containers import ContainerHost, container_host, needs_podman
 pytestmark = [pytest.mark.live, needs_podman]
 REPOSITORY = Path(__file__).parents[2]
 PAGE = (REPOSITORY / "docs/install.md").read_text()
-SIDECAR, WITH_HOST = re.findall(r"^docker run --rm -it (.*) IMAGE kvtop --attach", PAGE, re.M)
+AS_PRINTED = re.findall(r"^docker run --rm -it (.*) IMAGE kvtop --attach", PAGE, re.M)
+(NARROWER,) = re.findall(r"replace `(--cap-add [^`]*)` with `([^`]*)`", PAGE)
+SIDECAR, WITH_HOST = (recipe.replace(*NARROWER) for recipe in AS_PRINTED)
 (WITH_CGROUPS,) = re.findall(r"`(--cgroupns [^`]*)`", PAGE)
 WITHOUT_CGROUPS = "--security-opt mask=/sys/fs/cgroup"
 SERVER = """import http.server, os, urllib.request
@@ -30,6 +32,7 @@ server.server_close()
 while True: urllib.request.build_opener(urllib.request.ProxyHandler({})).open(URL)
 """.replace("URL", '"http://127.0.0.1:8000/report"')
 each_recipe = pytest.mark.parametrize("recipe", [SIDECAR, WITH_HOST], ids=["sidecar", "host"])
+each_recipe_as_printed = pytest.mark.parametrize("recipe", AS_PRINTED, ids=["sidecar", "host"])
 
 
 @pytest.fixture
@@ -68,6 +71,14 @@ def test_c_has_its_lines_and_whole_stacks(host: ContainerHost, recipe: str) -> N
     report = report_inside(host, recipe, start_c(host, "--user 1234"))
     assert "clear (libc_waits.c:26)" in report
     assert "truncated" not in report and "cannot be seen" not in report
+
+
+@pytest.mark.slow
+@each_recipe_as_printed
+def test_the_recipes_work_with_sys_admin(host: ContainerHost, recipe: str) -> None:
+    report = report_inside(host, recipe, start_server(host, "--user 1234"))
+    assert "GET /report" in report and "shop.py:4" in report
+    assert "--cap-add" not in report
 
 
 @pytest.mark.slow

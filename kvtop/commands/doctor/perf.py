@@ -163,7 +163,7 @@ def check_capabilities(permissions: Permissions) -> Check:
 def _container_fix(permissions: Permissions) -> str:
     if permissions.in_user_namespace:
         return ON_HOST
-    return _container_run_command(container_options(permissions))
+    return _container_run_command(container_options(permissions, read_paranoid()))
 
 
 def _container_run_command(options: str) -> str:

@@ -115,6 +115,7 @@ def test_a_failure_has_a_kind(stderr: str, code: int, kind: FailureKind) -> None
 
 USER = Permissions(frozenset(), 0, 1000)
 CONTAINER = Permissions(frozenset(), 0, 0, root_capabilities=frozenset({"SYS_PTRACE"}))
+WITH_PERFMON = Permissions(frozenset({"PERFMON"}), 0, 0, root_capabilities=frozenset({"PERFMON"}))
 
 
 @pytest.mark.parametrize(
@@ -123,7 +124,11 @@ CONTAINER = Permissions(frozenset(), 0, 0, root_capabilities=frozenset({"SYS_PTR
         (0, 2, USER, "run sudo sysctl kernel.perf_event_paranoid=1"),
         (EACCES, 4, USER, "only root"),
         (0, -1, USER, "start kvtop with sudo"),
-        (EACCES, 4, CONTAINER, "--cap-add PERFMON"),
+        (EACCES, 4, CONTAINER, "--cap-add SYS_ADMIN"),
+        (EACCES, 3, WITH_PERFMON, "--cap-add SYS_ADMIN"),
+        (EPERM, 3, WITH_PERFMON._replace(seccomp=2), "--cap-add SYS_ADMIN"),
+        (EACCES, 3, CONTAINER._replace(in_user_namespace=True), "kernel.perf_event_paranoid=2"),
+        (EACCES, 2, WITH_PERFMON, "SELinux"),
         (0, 2, CONTAINER, "--cap-add PERFMON"),
         (0, 2, CONTAINER._replace(in_user_namespace=True), "of your own, or"),
         (EPERM, 2, CONTAINER._replace(seccomp=2), "A seccomp filter forbids perf"),
@@ -155,7 +160,7 @@ def test_a_seccomp_filter_is_named_as_the_cause(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("container", "hint"),
     [
-        (["setpriv", "--bounding-set=-perfmon,-sys_admin,-sys_ptrace"], "--cap-add PERFMON"),
+        (["setpriv", "--bounding-set=-perfmon,-sys_admin,-sys_ptrace"], "--cap-add SYS_PTRACE"),
         (["unshare", "--user", "--map-root-user"], "run kvtop on the host"),
     ],
     ids=["rootful", "rootless"],
