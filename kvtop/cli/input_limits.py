@@ -17,7 +17,9 @@ Command = Callable[[argparse.Namespace], int]
 def add_limit_argument(parser: argparse.ArgumentParser) -> None:
     """Declare ``--no-limits``, which `with_input_limits` reads."""
     parser.add_argument(
-        "--no-limits", action="store_true", help="trust the input: do not limit CPU time and memory"
+        "--no-limits",
+        action="store_true",
+        help="trust the input: do not limit CPU time and memory",
     )
 
 

@@ -7,15 +7,38 @@ the rest. Sizes are limited, because a small file can expand to more than any ma
 from __future__ import annotations
 
 import io
-import sys
-from functools import partial
+import os
+from collections.abc import Callable
 from typing import IO, cast
 
 from kvtop.util import budget
 from kvtop.util.bounded_decoders import LimitError, gunzip
 from kvtop.util.text_files import as_text
 
+MAX_BYTES_IN_MEMORY = 1 << 30
+"""The size limit of input that is read all at once: folded stacks, speedscope and pprof. Parsing
+takes several times as much memory."""
+MAX_GZIP_RATIO = 500
+"""The highest accepted compression ratio of a profile. perf's text of a deep recursion reaches 200
+to 400, because each sample repeats the one before. Only much shorter repetitions compress better.
+"""
 _CHUNK_BYTES = 1 << 20
+_ADVICE = "if you trust it, add --no-limits"
+
+
+def _read_all(read: Callable[[int], bytes]) -> bytes:
+    # Read in chunks, because the memory budget has to grow before the memory is needed.
+    data = io.BytesIO()
+    while chunk := read(_CHUNK_BYTES):
+        data.write(chunk)
+        _check_fits_in_memory(data.tell())
+    return data.getvalue()
+
+
+def _check_fits_in_memory(size: int) -> None:
+    if size > budget.input_limit(MAX_BYTES_IN_MEMORY):
+        limit = f"{MAX_BYTES_IN_MEMORY >> 20:,} MB"
+        raise LimitError(f"it has more than {limit}, the limit for its format; {_ADVICE}")
 
 
 def gunzipped(head: bytes, file: IO[bytes]) -> IO[bytes]:
@@ -28,21 +51,22 @@ def gunzipped(head: bytes, file: IO[bytes]) -> IO[bytes]:
 
 class _GunzipReader(io.RawIOBase):
     def __init__(self, compressed: _Rejoined) -> None:
-        self._chunks = gunzip(compressed.read, budget.max_compression_ratio())
+        self._chunks = gunzip(compressed.read, budget.input_limit(MAX_GZIP_RATIO))
         self._buffer = bytearray()
 
     def readable(self) -> bool:
         return True
 
     def read(self, size: int = -1) -> bytes:
-        wanted = sys.maxsize if size < 0 else size
+        if size < 0:
+            return _read_all(self.read)
         try:
-            while len(self._buffer) < wanted and (chunk := next(self._chunks, None)):
+            while len(self._buffer) < size and (chunk := next(self._chunks, None)):
                 self._buffer += chunk.data
         except LimitError as error:
-            raise LimitError(f"{error}; if you trust it, add --no-limits") from None
-        data = bytes(memoryview(self._buffer)[:wanted])
-        del self._buffer[:wanted]
+            raise LimitError(f"{error}; {_ADVICE}") from None
+        data = bytes(memoryview(self._buffer)[:size])
+        del self._buffer[:size]
         return data
 
 
@@ -65,8 +89,8 @@ class _MeteredReader(io.RawIOBase):
 
     def read(self, size: int = -1) -> bytes:
         if size < 0:
-            # Read in chunks, because the memory budget has to grow before the memory is needed.
-            return b"".join(iter(partial(self.read, _CHUNK_BYTES), b""))
+            _check_fits_in_memory(os.fstat(self._file.fileno()).st_size)  # 0 for a pipe
+            return _read_all(self.read)
         data = self._file.read(size)
         budget.credit_read(len(data), self._compressed)
         return data

@@ -14,8 +14,8 @@ from msgspec import Struct
 GZIP_FORMAT = 16 + zlib.MAX_WBITS
 """The ``wbits`` argument with which zlib reads and writes gzip (RFC 1952)."""
 MAX_COMPRESSION_RATIO = 100
-"""The highest accepted compression ratio. Real profiles reach 2 to 70, and deflate allows about
-1,000."""
+"""The highest compression ratio that is accepted by default, and for recordings. Deflate allows
+about 1,000."""
 BYTES_EXEMPT_FROM_RATIO = 16 << 20
 """The output size up to which the compression ratio is not checked, so that small, repetitive
 profiles can be read."""
@@ -108,19 +108,21 @@ class LineSplitter:
         """Yield the lines that ``data`` completes, without line feeds. Raises LimitError."""
         start = 0
         while (end := data.find(b"\n", start)) >= 0:
-            self._check_length(end - start)
+            check_line_length(len(self._partial) + end - start)
             line = data[start:end]
             if self._partial:
                 line = bytes(self._partial) + line
                 self._partial.clear()
             start = end + 1
             yield line
-        self._check_length(len(data) - start)
+        check_line_length(len(self._partial) + len(data) - start)
         self._partial += data[start:]
 
-    def _check_length(self, more_bytes: int) -> None:
-        if len(self._partial) + more_bytes > MAX_LINE_BYTES:
-            raise LimitError(f"a line is longer than {MAX_LINE_BYTES >> 20} MB")
+
+def check_line_length(size: int) -> None:
+    """Raise LimitError if a line of ``size`` bytes exceeds `MAX_LINE_BYTES`."""
+    if size > MAX_LINE_BYTES:
+        raise LimitError(f"a line is longer than {MAX_LINE_BYTES >> 20} MB")
 
 
 def load_json(data: bytes, max_values: int = MAX_JSON_VALUES) -> Any:

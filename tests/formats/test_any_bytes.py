@@ -134,7 +134,7 @@ def test_a_gzip_bomb_is_rejected(prefix: bytes, filling: bytes, tmp_path: Path) 
     member = gzip.compress(filling * ((1 << 20) // len(filling)), 9)
     path = tmp_path / "bomb"
     path.write_bytes(gzip.compress(prefix) + member * 2000)
-    with pytest.raises(ProfileError, match="unpacks to more than 100 times its size"):
+    with pytest.raises(ProfileError, match="unpacks to more than 500 times its size"):
         open_profile(str(path))
 
 
