@@ -2,8 +2,9 @@
 
 `collectors.requests.long_polls` classifies each route anew in every interval of about a second (one
 `ServedRequests`), and can be wrong. So a vote is taken among the intervals in which the route had a
-*long wait*: a request that was unanswered, or took at least 0.1 s. Where the collector classified a
-route as a long poll, the vote never overrules that. For a route with ten such intervals:
+*long wait*: all of its requests were still open, or took at least 5 s and did not fail. Where the
+collector classified a route as a long poll, the vote never overrules that. For a route with ten
+such intervals:
 
     judged a long poll in    treated as a long poll in
     8 of 10 intervals        all 10
@@ -25,7 +26,7 @@ def long_poll_routes(intervals: Iterable[ServedRequests]) -> set[str]:
     """Return the names of the routes that are usually long polls.
 
     A route must have been classified as a long poll in at least half of the reporting intervals in
-    which it had a long or unanswered request.
+    which it had a long wait.
     """
     verdicts = defaultdict[str, list[bool]](list)
     for interval in intervals:
@@ -44,4 +45,7 @@ def are_long_polls(stats: RouteStats, routes: Collection[str]) -> bool:
 
 
 def _has_waits(stats: RouteStats) -> bool:
-    return stats.max_seconds >= MIN_LONG_POLL_SECONDS or bool(stats.unanswered_seconds)
+    if not stats.count:
+        return bool(stats.unanswered_seconds)
+    shortest = min(seconds for seconds, _ in stats.histogram().durations())
+    return shortest >= MIN_LONG_POLL_SECONDS and not stats.outcomes.failed

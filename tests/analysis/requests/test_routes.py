@@ -104,7 +104,7 @@ def test_the_time_of_a_route_is_divided_among_servers_cpu_and_queues() -> None:
 def test_a_route_stays_a_long_poll_if_one_interval_disagrees() -> None:
     scenario = Scenario()
     for second, verdict in enumerate((True, True, False), 1):
-        polls = route("GET /poll", 3.0, 5, is_long_poll=verdict)
+        polls = route("GET /poll", 30.0, 5, is_long_poll=verdict)
         scenario.event(ServedRequests(second, 1.0, 1.0, (polls,)))
 
     assert traffic_of(scenario).total.count == 0
@@ -114,7 +114,7 @@ def test_a_route_stays_a_long_poll_if_one_interval_disagrees() -> None:
 def test_only_requests_that_the_collector_examines_count_as_long_polls(
     factor: float, ordinary: int
 ) -> None:
-    polls = route("GET /poll", 3.0, 5, is_long_poll=True)
+    polls = route("GET /poll", 30.0, 5, is_long_poll=True)
     brief = route("GET /poll", factor * MIN_LONG_POLL_SECONDS, 5)
     scenario = Scenario().event(ServedRequests(1, 1.0, 1.0, (polls,)))
     scenario.event(ServedRequests(2, 1.0, 1.0, (brief,)))

@@ -22,7 +22,7 @@ from tests.collectors.requests.synthetic import (
 )
 from tests.collectors.scheduler.synthetic import raw_slice, running, waiting
 
-POLL = request(10, 10.3, "GET /poll")
+POLL = request(10, 16, "GET /poll")
 TIMED_OUT = request(10, 40, "GET /poll")
 IDLE = waiting(SERVER, 10, 40, KernelState.EVENTS)
 WOKEN_BY_WORKER = waiting(SERVER, 10, 40, KernelState.FUTEX, WORKER)
@@ -45,9 +45,6 @@ def after_idle(*exchanges: Exchange) -> LongPollDetector:
     [
         pytest.param(TIMED_OUT, [request(11, 41, "GET /poll")], id="timeout"),
         pytest.param(request(10, 11, "GET /poll", is_unanswered=True), [], id="still waiting"),
-        pytest.param(POLL, [request(10.1, 10.301, "GET /poll")], id="broadcast"),
-        pytest.param(POLL, [request(10.299, 10.31, "POST /publish")], id="published"),
-        pytest.param(request(10, 11, "GET /poll"), [], id="alone"),
     ],
 )
 def test_an_idle_request_that_ends_by_design_is_a_long_poll(
@@ -56,10 +53,33 @@ def test_an_idle_request_that_ends_by_design_is_a_long_poll(
     assert after_idle(judged, *others).is_long_poll(judged)
 
 
-def test_requests_that_a_rate_limit_releases_one_by_one_are_not_long_polls() -> None:
-    first, *others = (request(10 + delay, 11 + delay) for delay in (0, 0.1, 0.2))
+@pytest.mark.parametrize(
+    "requests",
+    [
+        pytest.param([request(10 + n / 10, 11 + n / 10) for n in range(3)], id="rate limit"),
+        pytest.param([request(10 + n / 10, 10.4) for n in range(3)], id="batch"),
+        pytest.param([request(10, 14)], id="alone"),
+        pytest.param([request(10, 10.3), request(10.299, 10.31, "POST /flush")], id="triggered"),
+    ],
+)
+def test_a_request_that_is_answered_within_seconds_is_no_long_poll(
+    requests: list[Exchange],
+) -> None:
+    assert not after_idle(*requests).is_long_poll(requests[0])
 
-    assert not after_idle(first, *others).is_long_poll(first)
+
+def test_a_prompt_answer_counts_on_a_route_of_long_polls() -> None:
+    assert not after_idle(TIMED_OUT).is_long_poll(request(41, 44, TIMED_OUT.name))
+
+
+def test_a_request_that_times_out_with_an_error_is_no_long_poll() -> None:
+    assert not after_idle(TIMED_OUT).is_long_poll(TIMED_OUT._replace(is_error=True))
+
+
+def test_an_open_request_of_a_route_that_answers_promptly_is_no_long_poll() -> None:
+    hanging = request(10, 30, is_unanswered=True)
+
+    assert not after_idle(request(9, 9.5), hanging).is_long_poll(hanging)
 
 
 @pytest.mark.parametrize(
@@ -163,42 +183,17 @@ def test_a_route_stops_being_a_long_poll_when_its_requests_do_work() -> None:
     assert not detector.is_long_poll(TIMED_OUT)
 
 
-def test_requests_that_end_together_on_a_usually_fast_route_are_a_stall() -> None:
-    fast = [request(9 + index / 10, 9.001 + index / 10, "GET /poll") for index in range(5)]
-
-    assert not after_idle(POLL, request(10.1, 10.301, "GET /poll"), *fast).is_long_poll(POLL)
-
-
-def test_a_route_that_used_to_be_fast_stalls_even_if_all_of_its_requests_wait() -> None:
-    fast = [request(second / 20, second / 20 + 0.004, "GET /poll") for second in range(100)]
-    stalled = [POLL, request(10.1, 10.301, "GET /poll")]
-    detector = LongPollDetector(index_of([*fast, *stalled]), recent_of([IDLE]))
-
-    detector.observe(fast)
-    detector.observe(stalled)
-
-    assert not detector.is_long_poll(POLL)
-
-
 def test_a_request_that_waits_until_calls_like_its_own_have_ended_is_no_long_poll() -> None:
-    ahead = [call(10 + 0.02 * turn, 10.02 + 0.02 * turn) for turn in range(14)]
-    own, released_with_it = call(10.28, 10.3, parent=POLL.id), request(10.1, 10.301, "GET /poll")
+    ahead = [call(10 + 0.4 * turn, 10.4 + 0.4 * turn) for turn in range(14)]
 
-    assert not after_idle(POLL, released_with_it, own, *ahead).is_long_poll(POLL)
-
-
-@pytest.mark.parametrize("ended", [10.301, 11.5, 40], ids=["with it", "together", "late"])
-def test_abandoned_requests_do_not_hide_an_answered_one(ended: float) -> None:
-    abandoned = [request(10, ended, POLL.name, is_abandoned=True) for _ in range(2)]
-
-    assert not after_idle(POLL, *abandoned).is_long_poll(POLL)
+    assert not after_idle(POLL, call(15.6, 16, parent=POLL.id), *ahead).is_long_poll(POLL)
 
 
 def test_unanswered_requests_of_earlier_intervals_do_not_hide_an_answered_one() -> None:
-    detector = after_idle()
+    detector = after([waiting(SERVER, 10, 13, KernelState.EVENTS), running(SERVER, 13, 20)])
     for now in (11, 12, 13):
         detector.observe([request(10, now, POLL.name, is_unanswered=True)])
-    answered = request(13, 13.3, POLL.name)
+    answered = request(13, 20, POLL.name)
 
     detector.observe([answered])
 
@@ -206,34 +201,28 @@ def test_unanswered_requests_of_earlier_intervals_do_not_hide_an_answered_one() 
 
 
 def test_a_long_poll_stays_one_when_its_client_leaves() -> None:
+    assert after_idle(TIMED_OUT).is_long_poll(request(40, 50, POLL.name, is_abandoned=True))
+
+
+@pytest.mark.parametrize("ended", [12, 40])
+def test_a_request_that_its_client_gives_up_counts_if_its_route_has_never_answered(
+    ended: float,
+) -> None:
     detector = after_idle(request(10, 11, POLL.name, is_unanswered=True))
-    abandoned = request(10, 12, POLL.name, is_abandoned=True)
+    abandoned = request(10, ended, POLL.name, is_abandoned=True)
 
     detector.observe([abandoned])
 
-    assert detector.is_long_poll(abandoned)
+    assert not detector.is_long_poll(abandoned)
 
 
-def one_by_one(connections: Sequence[int]) -> list[Exchange]:
-    """Return slow requests whose ends show no design."""
-    return [
-        request(10 + turn / 5, 10.2 + turn / 5, POLL.name, connection=connection)
-        for turn, connection in enumerate(connections)
-    ]
+def queued(connections: Sequence[int]) -> list[Exchange]:
+    """Return slow requests that were read only at their end."""
+    return [request(10, 17, POLL.name, read=16.9, connection=each) for each in connections]
 
 
-def released_together(connections: Sequence[int]) -> list[Exchange]:
-    """Return requests that began at various times, and that one event ends."""
-    return [
-        request(10 + turn / len(connections), 13, POLL.name, connection=connection)
-        for turn, connection in enumerate(connections)
-    ]
-
-
-def test_bursts_on_many_connections_do_not_make_a_fixed_delay_a_long_poll() -> None:
-    burst = [request(10 + n / 1000, 10.6 + n / 2000, POLL.name, connection=n) for n in range(8)]
-
-    assert not after_idle(*burst).is_long_poll(burst[0])
+def idle(connections: Sequence[int]) -> list[Exchange]:
+    return [request(10, 20, POLL.name, connection=each) for each in connections]
 
 
 @pytest.mark.parametrize(
@@ -246,28 +235,22 @@ def test_bursts_on_many_connections_do_not_make_a_fixed_delay_a_long_poll() -> N
 def test_a_stranger_cannot_make_a_slow_route_a_long_poll(
     honest: list[int], strangers: list[int]
 ) -> None:
-    slow = one_by_one(honest)
+    slow = queued(honest)
 
-    assert not after_idle(*slow, *released_together(strangers)).is_long_poll(slow[0])
+    assert not after_idle(*slow, *idle(strangers)).is_long_poll(slow[0])
 
 
 def test_one_odd_request_does_not_end_a_long_poll() -> None:
-    polls, slowest = released_together(range(1, 6)), request(10, 14, POLL.name, connection=9)
+    polls = idle(range(1, 6))
 
-    assert after_idle(*polls, slowest).is_long_poll(polls[0])
+    assert after_idle(*polls, *queued([9])).is_long_poll(polls[0])
 
 
 def test_the_fast_requests_of_one_stranger_do_not_make_a_long_poll_a_stall() -> None:
     fast = [request(9, 9.001, POLL.name, connection=9) for _ in range(200)]
-    polls = released_together([1, 2])
+    polls = idle([1, 2])
 
     assert after_idle(*fast, *polls).is_long_poll(polls[0])
-
-
-def test_a_flood_of_requests_is_not_a_publisher() -> None:
-    flood = [request(10 + turn / 500, 10.001 + turn / 500, "GET /") for turn in range(200)]
-
-    assert not after_idle(POLL, *flood).is_long_poll(POLL)
 
 
 @pytest.mark.parametrize(
