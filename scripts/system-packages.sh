@@ -204,6 +204,8 @@ if [ "$mode" = test-all ]; then
     want musl-gcc musl-tools musl-gcc musl
     if may_install_servers; then
         want redis-server redis-server redis redis
+        want mariadbd mariadb-server-core
+        ls /usr/lib/postgresql/*/bin/postgres >/dev/null 2>&1 || need postgresql postgresql
         want prometheus prometheus
         want nginx nginx nginx nginx
         ls /usr/sbin/php-fpm* >/dev/null 2>&1 || need php-fpm php-fpm php-fpm php-fpm

@@ -25,6 +25,7 @@ ALLOWED_REASONS = {
     "this kernel lets every user record it",
     "needs a kernel that lets ordinary users record",
     "needs autogroups",
+    "needs Multipath TCP",
     "needs CONFIG_SCHED_DEBUG",
     "the temporary directory is not on a block device",
     # Tools that cannot be installed everywhere

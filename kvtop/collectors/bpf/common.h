@@ -137,6 +137,26 @@ static __always_inline struct pt_regs *user_registers(struct task_struct *task)
 
 // ---- Files -------------------------------------------------------------------------------------
 
+// Returns the first subflow of a Multipath TCP socket, and any other socket itself. The subflow is a
+// TCP socket, and has the addresses, sequence numbers and queues that the hooks read.
+static __always_inline struct sock *transport_socket(struct sock *sk)
+{
+	struct mptcp_sock *multipath = (void *)sk;
+
+	if (bpf_core_field_exists(multipath->first) && BPF_CORE_READ(sk, sk_protocol) == IPPROTO_MPTCP)
+		return BPF_CORE_READ(multipath, first);
+	return sk;
+}
+
+// Returns whether a TCP socket is a subflow of Multipath TCP. Other subflows may carry some of the
+// data, and a subflow's sequence numbers advance before the process reads.
+static __always_inline bool is_subflow(struct sock *sk)
+{
+	struct tcp_sock *tcp = (void *)sk;
+
+	return bpf_core_field_exists(tcp->is_mptcp) && BPF_CORE_READ(tcp, is_mptcp);
+}
+
 // Returns whether a socket came from accept(). Such a socket inherits its listener's backlog (TCP)
 // or address (Unix).
 static __always_inline bool is_accepted(struct sock *sk, u16 family)

@@ -40,6 +40,12 @@
 #define MAX_RESPONSE_HEAD_BYTES 384
 // How much of the end of a message is kept. The last bytes show whether the message is complete.
 #define TAIL_BYTES 8
+// How much of the last buffer of a long response is kept. MySQL reports a late error in a final
+// packet, which can be found only from its start.
+#define MAX_ENDING_BYTES 192
+// The longest time for which a receiver may delay an ACK (RFC 1122). If data is held back for longer,
+// the client or the network has stalled.
+#define MAX_HOLD_NS 500000000
 // Data that follows a gap this long is not part of the response, unless the protocol says so.
 #define MIN_PAUSE_NS 250000000
 // With this much unsent data from earlier writes, the server is ahead of its client.
@@ -48,6 +54,12 @@
 // before the statement's ID.
 #define STATEMENT_CLOSE_BYTES 9
 #define STATEMENT_CLOSE_PREFIX 0x1900000005
+// The first two bytes of FastCGI's records BEGIN_REQUEST and STDERR, and the size of a header.
+#define FASTCGI_BEGIN_PREFIX 0x0101
+#define FASTCGI_LOG_PREFIX 0x0701
+#define FASTCGI_HEADER_BYTES 8
+// How many STDERR records are skipped per read or write. PHP joins its messages into one.
+#define MAX_FASTCGI_LOGS 3
 // The largest plausible stack of a goroutine. Go's `g` struct starts with the bounds of the stack.
 #define MAX_GOROUTINE_STACK_BYTES (1 << 30)
 // While the ring buffer holds this much, only low-traffic connections report their frames. At twice
@@ -97,8 +109,14 @@ enum exchange_flag {
 	// The exchange had no response when tracing paused. The work that was done for it during
 	// the pause is unknown (pauses.h).
 	SPANS_PAUSE = 131072,
-	// The server has closed the connection before the client did.
+	// The server has closed the connection before the client did, and no write was missed.
 	CLOSED_BY_SERVER = 262144,
+	// The connection uses Multipath TCP.
+	MULTIPATH = 524288,
+	// The exchange ended at an unknown time after `ended`.
+	ENDED_LATER = 1048576,
+	// Only for `struct frames`: TCP is holding back the server's latest write.
+	HELD = 2097152,
 };
 
 // One direction of an exchange.
@@ -148,6 +166,10 @@ struct exchange {
 	// For a request: the latest time at which the server was seen to be silent
 	// (`note_silence`). The value is stale unless it is later than `ended`.
 	u64 silent_until;
+	// The time of the server's latest write while TCP holds back the end of it, and otherwise 0.
+	u64 held_since;
+	// When TCP last released data that it had held back.
+	u64 released;
 	// The exchange is reported if its random `draw` is below `chance`. A call inherits the draw
 	// of its request.
 	u32 draw, chance;
@@ -156,10 +178,15 @@ struct exchange {
 	u32 hop, flags;
 	u8 address[16];  // of the server, for calls
 	struct message request, response;
+	u32 ending_bytes;
+	// How much of the response comes before `response_head` (`skip_fastcgi_log`).
+	u32 skipped_bytes;
 	union {
 		char response_head[MAX_HEADER_BYTES + MAX_RESPONSE_HEAD_BYTES];
 		struct framing framing;  // if it is FRAMED
 	};
+	// The last bytes of a response that `response_head` does not hold whole.
+	char ending[MAX_ENDING_BYTES];
 	char head[MAX_HEADER_BYTES + MAX_HEAD_BYTES];
 	// The kernel address of the socket of `parent`. This field and the following ones are not
 	// reported to user space.
@@ -172,6 +199,10 @@ struct exchange {
 	u64 confirmed;
 	// The TCP sequence number at which the response begins.
 	u32 response_seq;
+	// The TCP sequence number at which the data of `held_since` ends.
+	u32 held_seq;
+	// When a segment last arrived while data was held back.
+	u64 last_segment;
 };
 
 // When data reached an empty socket, and for TCP its sequence number. A time of 0 means no arrival.
@@ -239,7 +270,7 @@ static __always_inline struct sock *socket_of_descriptor(u32 fd)
 	if ((BPF_CORE_READ(file, f_inode, i_mode) & S_IFMT) != S_IFSOCK)
 		return 0;
 	struct socket *socket = BPF_CORE_READ(file, private_data);
-	return BPF_CORE_READ(socket, sk);
+	return transport_socket(BPF_CORE_READ(socket, sk));
 }
 
 // One read or write on a stream socket, by the current thread.
@@ -339,8 +370,9 @@ static __noinline void find_buffers(struct transfer *transfer, struct buffer *fi
 }
 
 // Adds a transfer to a message, and keeps its data if that is the start or the end of the message.
-static __always_inline void add_part(struct message *message, char *head, u64 max_bytes,
-				     struct transfer *transfer)
+// Returns the transfer's last buffer.
+static __always_inline struct buffer add_part(struct message *message, char *head, u64 max_bytes,
+					      struct transfer *transfer)
 {
 	struct buffer first = {}, last = {};
 	u64 offset = message->head_bytes;
@@ -364,11 +396,53 @@ static __always_inline void add_part(struct message *message, char *head, u64 ma
 	barrier_var(offset);
 	barrier_var(bytes);
 	if (!is_head_contiguous || !first.base || offset > MAX_HEADER_BYTES)
-		return;
+		return last;
 	if (bytes > max_bytes)
 		bytes = max_bytes;
 	if (bpf_probe_read_user(head + offset, bytes, first.base) == 0)
 		message->head_bytes = offset + bytes;
+	return last;
+}
+
+static __always_inline void keep_ending(struct exchange *exchange, struct buffer last)
+{
+	u64 bytes = last.length;
+
+	exchange->ending_bytes = 0;
+	if (exchange->response.head_bytes == exchange->response.bytes)
+		return;
+	barrier_var(bytes);
+	if (bytes > MAX_ENDING_BYTES)
+		bytes = MAX_ENDING_BYTES;
+	if (bpf_probe_read_user(exchange->ending, bytes, last.base + last.length - bytes) == 0)
+		exchange->ending_bytes = bytes;
+}
+
+static __always_inline bool starts_with_fastcgi_log(struct exchange *exchange)
+{
+	return *(u16 *)exchange->response_head == FASTCGI_LOG_PREFIX &&
+	       *(u16 *)exchange->head == FASTCGI_BEGIN_PREFIX &&
+	       exchange->response.head_bytes >= FASTCGI_HEADER_BYTES;
+}
+
+// Moves the kept start of a response past a STDERR record, if `last` holds what follows the record.
+// PHP sends the backtrace of a fatal error before the status.
+static __always_inline void skip_fastcgi_log(struct exchange *exchange, struct buffer last)
+{
+	u8 *header = (u8 *)exchange->response_head;
+	u64 next = exchange->skipped_bytes + FASTCGI_HEADER_BYTES + (header[4] << 8 | header[5]) +
+		   header[6];
+	u64 left = exchange->response.bytes - next, bytes = left;
+
+	if (left < FASTCGI_HEADER_BYTES || left > last.length)
+		return;
+	barrier_var(bytes);
+	if (bytes > MAX_RESPONSE_HEAD_BYTES)
+		bytes = MAX_RESPONSE_HEAD_BYTES;
+	if (bpf_probe_read_user(header, bytes, last.base + last.length - left))
+		return;
+	exchange->skipped_bytes = next;
+	exchange->response.head_bytes = bytes;
 }
 
 static __always_inline void describe_server(struct exchange *exchange, struct transfer *transfer)
@@ -537,10 +611,8 @@ static __always_inline bool has_room_again(struct sock *sk, u16 family)
 }
 
 // Notes when a blocked response has room again. Called when the client may have taken data.
-static __noinline void look_for_room(struct sock *sk, u16 family)
+static __noinline void look_for_room(struct exchange *exchange, struct sock *sk, u16 family)
 {
-	struct exchange *exchange = bpf_map_lookup_elem(&latest, &sk);
-
 	if (!exchange || !(exchange->flags & WRITE_BLOCKED) || exchange->room_returned > exchange->ended)
 		return;
 	// Read the clock first. If the server fills the socket again meanwhile, the time is then
@@ -582,6 +654,48 @@ static __always_inline bool has_backlog(struct transfer *transfer)
 	return (int)(unsent - transfer->bytes) >= MIN_BACKLOG_BYTES;
 }
 
+// ---- Data that TCP holds back -------------------------------------------------------------------
+
+// Called after a server's write. Notes whether TCP keeps a partial segment for which the client has
+// room. Nagle's algorithm does that until earlier data is acknowledged, and so do TCP_CORK and
+// MSG_MORE until a timer expires.
+static __noinline void note_hold(struct exchange *exchange, struct sock *sk, u64 now)
+{
+	struct tcp_sock *tcp = (void *)sk;
+
+	if (exchange->family == AF_UNIX)
+		return;
+	u32 end = BPF_CORE_READ(tcp, write_seq), unsent = end - BPF_CORE_READ(tcp, snd_nxt);
+	bool is_held = unsent && unsent < BPF_CORE_READ(tcp, mss_cache) &&
+		       end - BPF_CORE_READ(tcp, snd_una) <= BPF_CORE_READ(tcp, snd_wnd);
+	exchange->held_seq = end;
+	exchange->held_since = is_held ? now : 0;
+}
+
+// Notes whether TCP has sent the data that it held back, and when. No tracepoint reports that, but
+// the socket has the time of its latest transmission. That is the time of the release until another
+// segment arrives or the server writes again, and this function runs at both.
+static __noinline void note_release(struct exchange *exchange, struct sock *sk, u64 now,
+				    bool has_written)
+{
+	struct tcp_sock *tcp = (void *)sk;
+	u64 since = exchange->held_since;
+
+	if (!since || now < since)
+		return;
+	bool is_sent = (int)(BPF_CORE_READ(tcp, snd_nxt) - exchange->held_seq) >= 0;
+	if (!is_sent && now - since <= MAX_HOLD_NS)
+		return;
+	u64 time = is_sent ? BPF_CORE_READ(tcp, tcp_wstamp_ns) : now;
+	// A new write has overwritten the time. The data left with it, unless an ACK came first.
+	if (has_written && exchange->last_segment > since)
+		time = exchange->last_segment;
+	if (time > now)
+		time = now;  // With pacing, the time is that of the next transmission.
+	exchange->released = time - since <= MAX_HOLD_NS ? time : since;
+	exchange->held_since = 0;
+}
+
 // ---- HTTP/2 ------------------------------------------------------------------------------------
 
 // Starts an empty record about a FRAMED connection.
@@ -595,6 +709,8 @@ static __always_inline struct frame_scan *begin_scan(struct exchange *framed, u3
 	scan->record.type = RECORD_FRAMES;
 	scan->record.pid = framed->pid;
 	scan->record.flags = flags | (framed->type == RECORD_CALL ? IS_CALL : 0);
+	scan->record.flags |= (framed->flags & CLOSED_BY_SERVER) | (framed->held_since ? HELD : 0);
+	scan->record.released = framed->released;
 	scan->record.epoch = framed->id;
 	scan->record.inode = framed->inode;
 	scan->record.time = now;
@@ -744,7 +860,8 @@ static __noinline void report_exchange(struct exchange *exchange, struct setting
 {
 	bool is_front = exchange->type == RECORD_REQUEST && exchange->hop == 0;
 	u64 keep_ns = config->keep_ns[is_front ? 0 : 1];
-	u64 ns = (exchange->ended ?: bpf_ktime_get_ns()) - exchange->began;
+	u64 ended = exchange->released > exchange->ended ? exchange->released : exchange->ended;
+	u64 ns = (ended && !exchange->held_since ? ended : bpf_ktime_get_ns()) - exchange->began;
 	u64 size = __builtin_offsetof(struct exchange, head) + exchange->request.head_bytes;
 	u64 chance = ns < keep_ns ? ns * CERTAIN / keep_ns : CERTAIN;
 	bool involves_call = !is_front || exchange->last_call;
@@ -787,7 +904,7 @@ static __always_inline bool begin_exchange(struct transfer *transfer, struct exc
 	if (!exchange)
 		return 0;
 	__builtin_memset(exchange, 0, __builtin_offsetof(struct exchange, response_head));
-	exchange->parent_socket = 0;
+	exchange->parent_socket = exchange->last_segment = 0;
 	exchange->type = transfer->is_server ? RECORD_REQUEST : RECORD_CALL;
 	exchange->pid = transfer->pid;
 	exchange->first_tid = exchange->last_tid = transfer->tid;
@@ -818,6 +935,8 @@ static __always_inline bool begin_exchange(struct transfer *transfer, struct exc
 			exchange->flags |= BEHIND_BLOCKED;
 		take_errand(transfer, (struct errand){(u64)sk, exchange->id});
 	}
+	if (transfer->family != AF_UNIX && is_subflow(sk))
+		exchange->flags |= MULTIPATH;
 	describe_server(exchange, transfer);
 	add_part(&exchange->request, exchange->head, MAX_HEAD_BYTES, transfer);
 	u32 multiplexing = multiplexing_of(exchange, connection);
@@ -887,7 +1006,8 @@ static __always_inline void extend_response(struct exchange *exchange, struct tr
 	} else if (exchange->flags & WRITE_BLOCKED) {
 		exchange->client_ns += blocked_ns(exchange, time);
 	} else if (!exchange->paused && time - exchange->ended >= MIN_PAUSE_NS) {
-		exchange->paused = exchange->ended;
+		exchange->paused = exchange->released > exchange->ended ? exchange->released :
+									  exchange->ended;
 		exchange->paused_bytes = exchange->response.bytes;
 		exchange->paused_tail = exchange->response.tail;
 	}
@@ -903,7 +1023,11 @@ static __always_inline void continue_response(struct exchange *exchange, struct 
 		take_errand(transfer, errand_after(exchange));
 	else if (is_full(transfer->sk, transfer->family))
 		exchange->flags |= WRITE_BLOCKED;  // Few servers retry after a short write.
-	add_part(&exchange->response, exchange->response_head, MAX_RESPONSE_HEAD_BYTES, transfer);
+	struct buffer last = add_part(&exchange->response, exchange->response_head,
+				      MAX_RESPONSE_HEAD_BYTES, transfer);
+	keep_ending(exchange, last);
+	for (int index = 0; index < MAX_FASTCGI_LOGS && starts_with_fastcgi_log(exchange); index++)
+		skip_fastcgi_log(exchange, last);
 }
 
 // Notes that the current thread cannot write to a client, because the send buffer is full. The

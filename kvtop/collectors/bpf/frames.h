@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: MIT OR GPL-2.0-only
 //
 // Finds the frames of cleartext HTTP/2 (RFC 9113) in the data of a read or a write. It keeps the
-// frame headers, the header blocks and the payload of RST_STREAM, and skips all other payloads.
+// frame headers and the header blocks, and skips all other payloads.
 //
 // `struct frames` is mirrored in ../requests/streams.py.
 
@@ -63,6 +63,8 @@ struct frames {
 	u64 parent, previous;
 	// How long the server's writes to this connection have been blocked so far.
 	u64 blocked_ns;
+	// When TCP last released data that it had held back (`note_release`).
+	u64 released;
 	u32 draw, hop;
 	u16 family, port;
 	u32 size;
@@ -135,8 +137,7 @@ static __always_inline bool is_frame_header(u8 *header)
 
 static __always_inline bool keeps_payload(u8 type)
 {
-	return type == FRAME_HEADERS || type == FRAME_CONTINUATION || type == FRAME_PUSH_PROMISE ||
-	       type == FRAME_RST_STREAM;
+	return type == FRAME_HEADERS || type == FRAME_CONTINUATION || type == FRAME_PUSH_PROMISE;
 }
 
 static __always_inline bool is_in_payload(struct frame_position *position)

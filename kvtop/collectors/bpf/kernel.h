@@ -41,6 +41,7 @@ struct sock {
 	refcount_t sk_wmem_alloc;
 	int sk_sndbuf, sk_err;
 	u32 sk_max_ack_backlog;
+	u16 sk_protocol;
 	u8 sk_userlocks : 4;
 	struct socket *sk_socket;
 };
@@ -51,6 +52,12 @@ struct inet_connection_sock {
 };
 struct tcp_sock {
 	u32 rcv_nxt, snd_una, snd_nxt, copied_seq, write_seq, lsndtime, data_segs_out;
+	u32 snd_wnd, mss_cache;
+	u64 tcp_wstamp_ns;
+	bool is_mptcp;
+};
+struct mptcp_sock {
+	struct sock *first;
 };
 struct sockaddr_un {
 	char sun_path[108];
@@ -146,7 +153,7 @@ struct bpf_iter__task {
 };
 #pragma clang attribute pop
 
-enum { AF_UNIX = 1, AF_INET = 2, AF_INET6 = 10 };
+enum { AF_UNIX = 1, AF_INET = 2, AF_INET6 = 10, IPPROTO_MPTCP = 262 };
 enum { SOCK_STREAM = 1, MSG_PEEK = 2, S_IFMT = 0170000, S_IFSOCK = 0140000 };
 enum { EAGAIN = 11, ECONNREFUSED = 111, POLLOUT = 4, SOCK_NOSPACE_BIT = 1 << 2 };
 enum { TCP_ESTABLISHED = 1, TCP_SYN_SENT = 2, TCP_FIN_WAIT1 = 4, TCP_CLOSE = 7, TCP_LAST_ACK = 9 };

@@ -24,7 +24,7 @@ static __noinline u64 latest_arrival(struct sock *sk, u64 now, struct settings *
 static __always_inline bool may_outlast_pause(struct exchange *exchange)
 {
 	return !exchange->responded && exchange->family != AF_UNIX &&
-	       !(exchange->flags & (FRAMED | PIPELINED));
+	       !(exchange->flags & (FRAMED | PIPELINED | MULTIPATH));
 }
 
 // Returns whether part of the response was transferred unseen. The last `bytes` bytes belong to the

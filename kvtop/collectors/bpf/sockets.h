@@ -11,8 +11,8 @@
 #include "pipelines.h"
 #include "threads.h"
 
-// An unanswered request counts as abandoned if its connection closes at least this long after it.
-// If it closes sooner, the message was a goodbye, such as MySQL's COM_QUIT.
+// An unanswered request counts as abandoned if its client closes the connection at least this long
+// after it. If it closes sooner, the message was a goodbye, such as MySQL's COM_QUIT.
 #define MIN_ABANDONED_NS 100000000
 // The same threshold for calls. It is lower because a caller closes right after its own goodbye,
 // and its timeout may well be below 100 ms.
@@ -45,7 +45,7 @@ static __always_inline void on_refused_write(struct sock *sk, struct settings *c
 	struct thread *thread = traced_thread(bpf_get_current_task_btf(), config);
 
 	if (thread)
-		block_on_client(sk, thread, bpf_ktime_get_ns());
+		block_on_client(transport_socket(sk), thread, bpf_ktime_get_ns());
 }
 
 static __always_inline void note_arrival(struct connection *connection, u32 seq)
@@ -67,6 +67,8 @@ static __always_inline u64 take_arrival(struct transfer *transfer, struct connec
 	u32 seq = transfer->family == AF_UNIX ? 0 : message_id(transfer);
 	struct arrival *arrival = &connection->arrival;
 
+	if (transfer->family != AF_UNIX && !is_arrival_of(arrival, seq) && is_subflow(transfer->sk))
+		seq = arrival->seq;
 	if (!is_arrival_of(arrival, seq) && is_arrival_of(&connection->previous_arrival, seq))
 		arrival = &connection->previous_arrival;
 	u64 arrived = arrival->time;
@@ -109,6 +111,32 @@ static __always_inline bool identify_socket(struct transfer *transfer)
 	return is_accepted(BPF_CORE_READ((struct unix_sock *)sk, peer), AF_UNIX);
 }
 
+// Marks an exchange without a response as abandoned at `time`, unless it was a goodbye. If the
+// server has closed the connection, user space decides that from the message.
+static __always_inline void abandon(struct exchange *exchange, u64 time)
+{
+	u64 min_ns = exchange->type == RECORD_CALL ? MIN_ABANDONED_CALL_NS : MIN_ABANDONED_NS;
+
+	if (exchange->responded || exchange->flags & FRAMED)
+		return;
+	if (time < exchange->completed + min_ns && !(exchange->flags & CLOSED_BY_SERVER))
+		return;
+	exchange->responded = exchange->ended = time;
+	exchange->flags |= ABANDONED;
+}
+
+// Called for an exchange whose socket has turned out to be closed. No hook sees a server close a Unix
+// socket, so a missing response ends when it was last known to be awaited.
+static __noinline void note_missed_close(struct exchange *exchange)
+{
+	if (exchange->type != RECORD_REQUEST || exchange->family != AF_UNIX ||
+	    exchange->flags & (WRITE_BLOCKED | FRAMED))
+		return;
+	exchange->flags |= CLOSED_BY_SERVER | (exchange->responded ? 0 : ENDED_LATER);
+	abandon(exchange, exchange->confirmed > exchange->completed ? exchange->confirmed :
+								      exchange->completed);
+}
+
 static __always_inline void advance_exchange(struct transfer *transfer, struct settings *config)
 {
 	struct sock *sk = transfer->sk;
@@ -134,10 +162,17 @@ static __always_inline void advance_exchange(struct transfer *transfer, struct s
 	struct exchange *exchange = bpf_map_lookup_elem(&latest, &sk);
 	if (exchange && exchange->confirmed < config->exchanges_since && exchange->inode == inode)
 		carry_over(exchange, sk, transfer->is_read == transfer->is_server ? 0 : transfer->bytes);
+	if (exchange && exchange->inode != inode)
+		note_missed_close(exchange);
 	if (exchange && (exchange->inode != inode || exchange->confirmed < config->exchanges_since)) {
 		close_exchange(exchange, config);
 		bpf_map_delete_elem(&latest, &sk);
 		exchange = 0;
+	}
+	if (exchange && transfer->is_server) {
+		note_release(exchange, sk, transfer->now, !transfer->is_read);
+		if (!transfer->is_read)
+			note_hold(exchange, sk, transfer->now);
 	}
 	// A request's latency excludes the time in which its client held up the previous response.
 	if (exchange && exchange->client_ns && transfer->arrived < exchange->ended &&
@@ -159,12 +194,18 @@ static __always_inline void advance_exchange(struct transfer *transfer, struct s
 	}
 }
 
+static __noinline void look_for_room_at_peer(struct sock *sk)
+{
+	struct sock *peer = BPF_CORE_READ((struct unix_sock *)sk, peer);
+
+	look_for_room(bpf_map_lookup_elem(&latest, &peer), peer, AF_UNIX);
+}
+
 static __always_inline void on_transfer(struct sock *sk, u32 bytes, bool is_read,
 					struct settings *config)
 {
 	struct task_struct *task = bpf_get_current_task_btf();
 	struct transfer transfer = {
-		.sk = sk,
 		.bytes = bytes,
 		.is_read = is_read,
 		.pid = pid_of(task, config),
@@ -173,9 +214,10 @@ static __always_inline void on_transfer(struct sock *sk, u32 bytes, bool is_read
 
 	// Any process may be the client of a watched one.
 	if (is_read && BPF_CORE_READ(sk, __sk_common.skc_family) == AF_UNIX)
-		look_for_room(BPF_CORE_READ((struct unix_sock *)sk, peer), AF_UNIX);
+		look_for_room_at_peer(sk);
 	if (!hop && (!is_read || !config->max_hops))
 		return;
+	transfer.sk = transport_socket(sk);
 	if (!identify_socket(&transfer))
 		return;
 	if (!hop && transfer.is_server)
@@ -198,11 +240,19 @@ static __always_inline void on_transfer(struct sock *sk, u32 bytes, bool is_read
 // Checks whether a blocked TCP socket has room again, because no tracepoint reports that. tcp_probe
 // runs before its segment is processed, so the room is only seen at the next segment. That is
 // enough: the kernel signals room when a third of the buffer is free, so more ACKs follow.
+// The same goes for data that TCP has held back.
 SEC("raw_tp/tcp_probe")
 int acknowledged(struct bpf_raw_tracepoint_args *context)
 {
 	TIME_THIS_HOOK();
-	look_for_room((void *)context->args[0], AF_INET);
+	struct sock *sk = (void *)context->args[0];
+	struct exchange *exchange = bpf_map_lookup_elem(&latest, &sk);
+
+	look_for_room(exchange, sk, AF_INET);
+	if (exchange && exchange->held_since) {
+		exchange->last_segment = bpf_ktime_get_ns();
+		note_release(exchange, sk, exchange->last_segment, 0);
+	}
 	return 0;
 }
 
@@ -387,7 +437,10 @@ static __always_inline void end_silence(struct sock *sk, bool is_closed_by_serve
 	if (!exchange || exchange->type != RECORD_REQUEST)
 		return;
 	note_silence(exchange, sk, bpf_ktime_get_ns());
-	if (is_closed_by_server)
+	// A server may give up on a client that does not read, which is not the server's failure.
+	if (!is_closed_by_server || exchange->flags & WRITE_BLOCKED)
+		return;
+	if (exchange->flags & FRAMED || !has_missed_response(exchange, sk, exchange->response.bytes))
 		exchange->flags |= CLOSED_BY_SERVER;
 }
 
@@ -398,12 +451,12 @@ static __always_inline void close_socket(struct sock *sk, struct settings *confi
 
 	if (!exchange)
 		return;
-	bool is_unanswered = !exchange->responded && !(exchange->flags & FRAMED);
-	u64 min_ns = exchange->type == RECORD_CALL ? MIN_ABANDONED_CALL_NS : MIN_ABANDONED_NS;
-	if (is_unanswered && now - exchange->completed >= min_ns) {
-		exchange->responded = exchange->ended = now;
-		exchange->flags |= ABANDONED;
+	note_release(exchange, sk, now, 0);
+	if (exchange->held_since) {  // Closing flushes the data.
+		exchange->released = now;
+		exchange->held_since = 0;
 	}
+	abandon(exchange, now);
 	close_exchange(exchange, config);
 	bpf_map_delete_elem(&latest, &sk);
 }
@@ -413,14 +466,17 @@ SEC("raw_tp/inet_sock_set_state")
 int state_changed(struct bpf_raw_tracepoint_args *context)
 {
 	TIME_THIS_HOOK();
-	struct sock *sk = (void *)context->args[0];
+	struct sock *changed = (void *)context->args[0], *sk = transport_socket(changed);
 	struct settings *config = only_entry(&settings);
 	int before = context->args[1], state = context->args[2];
 
-	if (!config)
+	// A subflow can close while its connection goes on.
+	if (!config || (sk == changed && before != TCP_SYN_SENT && is_subflow(sk)))
 		return 0;
+	// A reset from the client sets an error. A server that aborts the connection does not.
+	bool is_aborted = state == TCP_CLOSE && !BPF_CORE_READ(changed, sk_err);
 	if (before == TCP_ESTABLISHED)
-		end_silence(sk, state == TCP_FIN_WAIT1);
+		end_silence(sk, state == TCP_FIN_WAIT1 || is_aborted);
 	if (state == TCP_SYN_SENT) {
 		begin_connecting(sk, config);
 	} else if (before == TCP_SYN_SENT) {
@@ -450,8 +506,11 @@ static long list_exchange(void *map, u64 *socket, struct exchange *exchange, voi
 	if (!config || !listing)
 		return 1;
 	struct sock *sk = (void *)*socket;
-	// No hook sees a Unix socket being closed.
 	bool is_closed = inode_of(sk) != exchange->inode;
+	if (is_closed)
+		note_missed_close(exchange);
+	else
+		note_release(exchange, sk, listing->now, 0);
 	if (!is_closed && bpf_map_lookup_elem(&short_responses, &exchange->id) &&
 	    BPF_CORE_READ(sk, __sk_common.skc_state) == TCP_ESTABLISHED)
 		note_silence(exchange, sk, listing->now);
@@ -477,7 +536,8 @@ static long list_exchange(void *map, u64 *socket, struct exchange *exchange, voi
 		return 0;
 	if (is_awaited && listing->left-- <= 0)
 		return 0;
-	exchange->listed_parts = exchange->response.parts;
+	// A response that TCP holds back is listed again.
+	exchange->listed_parts = exchange->held_since ? 0 : exchange->response.parts;
 	exchange->flags = (exchange->flags & ~UNREAD) | OPEN;
 	if (BPF_CORE_READ(sk, sk_receive_queue.qlen))
 		exchange->flags |= UNREAD;

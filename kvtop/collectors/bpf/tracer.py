@@ -301,7 +301,7 @@ class Tracer:
         exchanges = records.decode_exchanges(raw, now, limit, self._connections)
         self._watch_short_responses(exchanges)
         exchanges = self._responses.settle(exchanges, now, is_last)
-        exchanges += self._decode_streams(frames, reading, now)
+        exchanges += self._decode_streams(frames, reading, now, is_last)
         for exchange in self._templates.apply(self._statements.apply(exchanges)):
             (reading.unanswered if exchange.is_unanswered else reading.exchanges).append(exchange)
         served = (
@@ -324,7 +324,7 @@ class Tracer:
                 self._short_responses.set(_U64.pack(exchange.id), _U32.pack(0))
 
     def _decode_streams(
-        self, frames: list[bytes], reading: TracerReading, now: float
+        self, frames: list[bytes], reading: TracerReading, now: float, is_last: bool
     ) -> list[Exchange]:
         settings = self.settings
         sampling = StreamSampling(
@@ -332,7 +332,7 @@ class Tracer:
         )
         self._frames_budget.renew(_MAX_CPU_SECONDS_FOR_FRAMES)
         started = time.thread_time()
-        streams = self._streams.decode(frames, now, sampling)
+        streams = self._streams.decode(frames, now, sampling, is_last)
         reading.responses += streams.responses
         reading.frames_cpu_seconds = time.thread_time() - started
         return streams.exchanges

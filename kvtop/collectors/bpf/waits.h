@@ -128,7 +128,7 @@ static __always_inline bool is_udp_client(struct socket *socket, struct sock *sk
 // The addresses of a server's clients are never read.
 static __always_inline void describe_socket(struct wait *wait, struct socket *socket)
 {
-	struct sock *sk = BPF_CORE_READ(socket, sk);
+	struct sock *sk = transport_socket(BPF_CORE_READ(socket, sk));
 	u16 family = BPF_CORE_READ(sk, __sk_common.skc_family);
 
 	wait->file = FILE_SOCKET;

@@ -10,8 +10,21 @@ import struct
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from kvtop.collectors.requests.protocols.base import CONTROL, Payload, RequestLabel
-from kvtop.collectors.requests.protocols.connections import Connections, ServerEnd, Turn
+from msgspec.structs import replace
+
+from kvtop.collectors.requests.protocols.base import (
+    CONTROL,
+    MessageKind,
+    Outcome,
+    Payload,
+    RequestLabel,
+)
+from kvtop.collectors.requests.protocols.connections import (
+    Connections,
+    DecodedTurn,
+    ServerEnd,
+    Turn,
+)
 from kvtop.collectors.scheduler.waits import format_address
 from kvtop.model.events import PORT_PREFIX, UNIX_SOCKET
 
@@ -20,15 +33,24 @@ RECORD_CALL = 1
 CERTAIN = 1 << 20
 """A probability of 1 in the BPF program's fixed-point format."""
 OUT_OF_TURN, ABANDONED, STREAM, SAMPLED, OPEN, UNREAD = 1, 2, 4, 8, 16, 32
-BEHIND_BLOCKED, SPANS_PAUSE, CLOSED_BY_SERVER = 65536, 131072, 262144
+BEHIND_BLOCKED, SPANS_PAUSE, CLOSED_BY_SERVER, ENDED_LATER = 65536, 131072, 262144, 1048576
+MIN_ABANDONED_SECONDS = 0.1
+"""Seconds after which any message that is left unanswered counts as abandoned. Before that, it may
+be a goodbye, or a request that its client has canceled. Matches ``MIN_ABANDONED_NS`` in
+``sockets.h``.
+"""
 MIN_SECONDS_OF_STALL = 1.5
 """Seconds of silence after which a response that is short of its Content-Length counts as stalled.
 Rate-limited downloads pause for up to a second.
 """
+_MAX_GOODBYE_BYTES = 128
+"""The most data after a pause that is taken for a goodbye, such as a TLS alert. More may be the
+rest of the response."""
 RESPONSE_HEAD_CAPACITY = 64 + 384
-EXCHANGE = struct.Struct("=4I17Q8sQ3I2H2I16sQ2I8sQ2I8s")
+ENDING_CAPACITY = 192
+EXCHANGE = struct.Struct("=4I17Q8s3Q3I2H2I16sQ2I8sQ2I8s2I")
 _EXCHANGE_TIMES = struct.Struct("=72xQ32xQ")
-_EXCHANGE_DRAW = struct.Struct("=168x2I")
+_EXCHANGE_DRAW = struct.Struct("=184x2I")
 
 
 class RawExchange(NamedTuple):
@@ -57,6 +79,8 @@ class RawExchange(NamedTuple):
     paused_bytes: int = 0
     paused_tail: bytes = b""
     silent_until: int = 0
+    held_since: int = 0
+    released: int = 0
     draw: int = 0
     chance: int = CERTAIN
     listed_parts: int = 0
@@ -73,6 +97,8 @@ class RawExchange(NamedTuple):
     response_parts: int = 0
     response_head_bytes: int = 0
     response_tail: bytes = b""
+    ending_bytes: int = 0
+    skipped_bytes: int = 0
 
 
 class Exchange(NamedTuple):
@@ -116,11 +142,14 @@ class Exchange(NamedTuple):
     status: str = ""
     """The response's status, such as "200", "OK" or "error". Empty if unknown."""
     is_error: bool = False
-    """Whether the server reported a failure. HTTP 4xx does not count."""
+    """Whether the response has an error status, or was truncated. HTTP 4xx does not count."""
     is_response_complete: bool | None = None
     is_short: bool = False
     """Whether the response has fewer bytes so far than its Content-Length announces."""
     stalled_seconds: float = 0.0
+    held_seconds: float = 0.0
+    is_lower_bound: bool = False
+    """Whether the exchange ended at an unknown time after ``ended``."""
     is_sampled: bool = True
     """Whether this request was chosen to be traced with all of its outgoing calls. For a call, this
     refers to the request that caused it.
@@ -141,6 +170,11 @@ class Exchange(NamedTuple):
     def seconds(self) -> float:
         """The latency, without the time in which the server waited for its client."""
         return self.ended - self.began - self.client_seconds
+
+    @property
+    def has_succeeded(self) -> bool:
+        """Whether the response has a status other than an error, and was not left unfinished."""
+        return bool(self.status) and not self.is_error and self.is_response_complete is not False
 
     @property
     def name(self) -> str:
@@ -187,14 +221,8 @@ def decode_exchange(data: bytes, now: float, connections: Connections) -> Exchan
     raw = RawExchange(*EXCHANGE.unpack_from(data))
     is_call, is_unanswered = raw.type == RECORD_CALL, not raw.responded
     decoded = connections.decode(_turn(raw, data))
-    ended, client_ns = raw.ended, raw.client_ns
-    is_stalled = decoded.outcome.is_short and _has_stopped_sending(raw)
-    if is_stalled:
-        ended = raw.silent_until
-    elif decoded.outcome.ends_at_first_byte:
-        ended, client_ns = raw.responded, 0
-    elif decoded.ends_at_pause:
-        ended, client_ns = raw.paused, min(client_ns, max(0, raw.paused - raw.responded))
+    end = _find_end(raw, decoded, now)
+    outcome = _final_outcome(raw, decoded.outcome, end.is_given_up)
     # Until the last part of a request has arrived, the server waits for its client.
     began = (raw.began if is_call else raw.completed) * NS
     now = max(now, began)
@@ -208,7 +236,7 @@ def decode_exchange(data: bytes, now: float, connections: Connections) -> Exchan
         began=began,
         read=now if is_call and is_unanswered else max(began, raw.read * NS),
         responded=now if is_unanswered else raw.responded * NS,
-        ended=now if is_unanswered else ended * NS,
+        ended=now if is_unanswered else end.time * NS,
         endpoint=endpoint_name(raw.family, raw.port, raw.address if is_call else None),
         label=decoded.label if _is_countable(raw, decoded.label) else CONTROL,
         message_id=raw.message_id,
@@ -218,16 +246,18 @@ def decode_exchange(data: bytes, now: float, connections: Connections) -> Exchan
         previous=raw.previous,
         connecting=raw.connecting * NS,
         connected=raw.connected * NS,
-        client_seconds=client_ns * NS,
+        client_seconds=end.client_ns * NS,
         response_parts=raw.response_parts,
         request_bytes=raw.request_bytes,
         response_bytes=raw.response_bytes,
         messages=decoded.messages,
-        status=decoded.outcome.status,
-        is_error=decoded.outcome.is_error,
-        is_response_complete=decoded.outcome.is_complete,
-        is_short=decoded.outcome.is_short,
-        stalled_seconds=(ended - raw.ended) * NS if is_stalled else 0.0,
+        status=outcome.status,
+        is_error=outcome.is_error,
+        is_response_complete=outcome.is_complete,
+        is_short=outcome.is_short,
+        held_seconds=end.held_ns * NS,
+        is_lower_bound=end.is_lower_bound,
+        stalled_seconds=end.stalled_ns * NS,
         is_sampled=bool(raw.flags & SAMPLED),
         is_open=bool(raw.flags & OPEN),
         is_out_of_turn=bool(raw.flags & OUT_OF_TURN),
@@ -236,6 +266,57 @@ def decode_exchange(data: bytes, now: float, connections: Connections) -> Exchan
         is_unanswered=is_unanswered,
         spans_pause=bool(raw.flags & SPANS_PAUSE),
     )
+
+
+class _End(NamedTuple):
+    """When an exchange ended, and the waits that led up to that, in nanoseconds."""
+
+    time: int
+    client_ns: int = 0
+    stalled_ns: int = 0
+    held_ns: int = 0
+    is_given_up: bool = False
+    """Whether the client waited in vain for the rest of the response."""
+    is_lower_bound: bool = False
+
+
+def _find_end(raw: RawExchange, decoded: DecodedTurn, now: float) -> _End:
+    outcome = decoded.outcome
+    if outcome.is_short and _has_stopped_sending(raw):
+        stalled_ns = raw.silent_until - raw.ended
+        return _End(raw.silent_until, raw.client_ns, stalled_ns, is_given_up=True)
+    if _was_left_waiting(raw, outcome):
+        return _End(raw.silent_until, raw.client_ns, is_given_up=True)
+    if outcome.ends_at_first_byte:
+        return _End(raw.responded)
+    if decoded.ends_at_pause:
+        client_ns = min(raw.client_ns, max(0, raw.paused - raw.responded))
+        goes_on = raw.response_bytes - raw.paused_bytes > _MAX_GOODBYE_BYTES
+        return _End(raw.paused, client_ns, is_lower_bound=goes_on and not outcome.is_complete)
+    is_still_held = raw.held_since and raw.flags & OPEN
+    sent = max(raw.ended, round(now / NS) if is_still_held else raw.released)
+    is_lower_bound = bool(raw.held_since or raw.flags & ENDED_LATER)
+    return _End(sent, raw.client_ns, held_ns=sent - raw.ended, is_lower_bound=is_lower_bound)
+
+
+def _final_outcome(raw: RawExchange, outcome: Outcome, is_given_up: bool) -> Outcome:
+    """Return a response's outcome, given how its connection has ended."""
+    if outcome.is_complete or raw.flags & OPEN:
+        return outcome
+    is_closed_by_server = bool(raw.flags & CLOSED_BY_SERVER)
+    if outcome.may_end_at_close:
+        return replace(outcome, is_complete=None)
+    if outcome.is_complete is None:
+        # The server may have crashed in mid-response, unless it closed an idle connection.
+        is_doubtful = is_closed_by_server and raw.silent_until <= raw.ended
+        return replace(outcome, status="") if is_doubtful and not outcome.is_error else outcome
+    return replace(outcome, is_error=True) if is_closed_by_server or is_given_up else outcome
+
+
+def _was_left_waiting(raw: RawExchange, outcome: Outcome) -> bool:
+    """Return whether a connection was closed while its client waited for the rest of a response."""
+    is_unfinished = outcome.is_complete is False and not outcome.may_end_at_close
+    return is_unfinished and not raw.flags & OPEN and raw.silent_until > raw.ended
 
 
 def _has_stopped_sending(raw: RawExchange) -> bool:
@@ -248,6 +329,9 @@ def _has_stopped_sending(raw: RawExchange) -> bool:
 def _is_countable(raw: RawExchange, label: RequestLabel) -> bool:
     if raw.flags & BEHIND_BLOCKED:
         return False
+    is_dropped = raw.flags & ABANDONED and raw.type != RECORD_CALL
+    if is_dropped and (raw.ended - raw.completed) * NS < MIN_ABANDONED_SECONDS:
+        return label.kind is MessageKind.REQUEST and bool(label.name)
     # A socket loses its port at a reset. php-fpm then still reads the rest of the last request.
     is_after_reset = raw.family != socket.AF_UNIX and not raw.port
     return bool(label.name) or not is_after_reset
@@ -255,12 +339,16 @@ def _is_countable(raw: RawExchange, label: RequestLabel) -> bool:
 
 def _turn(raw: RawExchange, data: bytes) -> Turn:
     response_head = data[EXCHANGE.size : EXCHANGE.size + raw.response_head_bytes]
-    request_head = data[EXCHANGE.size + RESPONSE_HEAD_CAPACITY :][: raw.request_head_bytes]
+    ending_offset = EXCHANGE.size + RESPONSE_HEAD_CAPACITY
+    ending = data[ending_offset : ending_offset + raw.ending_bytes]
+    request_head = data[ending_offset + ENDING_CAPACITY :][: raw.request_head_bytes]
     response = before_pause = listener = None
     if raw.response_parts:
-        response = Payload(response_head, raw.response_bytes, raw.response_tail)
-    if raw.paused:
-        before_pause = Payload(response_head[: raw.paused_bytes], raw.paused_bytes, raw.paused_tail)
+        tail = max(raw.response_tail, ending, key=len)
+        response = Payload(response_head, raw.response_bytes - raw.skipped_bytes, tail)
+    paused_bytes = raw.paused_bytes - raw.skipped_bytes
+    if raw.paused and (paused_bytes > 0 or not raw.skipped_bytes):
+        before_pause = Payload(response_head[:paused_bytes], paused_bytes, raw.paused_tail)
     if raw.type != RECORD_CALL:
         listener = ServerEnd(raw.port, raw.pid if raw.family == socket.AF_UNIX else 0)
     return Turn(

@@ -60,6 +60,8 @@ class Responses:
 
 
 def _is_over(exchange: Exchange, now: float, is_last: bool) -> bool:
+    if exchange.is_lower_bound and exchange.held_seconds and not is_last:
+        return False  # TCP is holding back the response's last bytes.
     quiet_seconds = now - exchange.ended
     if exchange.is_response_complete is not None:
         return exchange.is_response_complete or quiet_seconds >= MAX_QUIET_SECONDS

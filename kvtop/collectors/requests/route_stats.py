@@ -29,7 +29,7 @@ def calibrate_weights(
     """
 
     def is_sampled(request: Exchange) -> bool:
-        return request.weight > 1 or (has_lost and not request.is_abandoned)
+        return (request.weight > 1 or has_lost) and not request.is_abandoned
 
     answered = [request for request in requests if not request.is_abandoned]
     sampled = sum(request.weight for request in answered if is_sampled(request))
@@ -139,6 +139,7 @@ def _route_stats(name: str, is_long_poll: bool, requests: Sequence[Exchange]) ->
         is_long_poll=is_long_poll,
         errors=count_of(request for request in answered if request.is_error),
         unseen=count_of(
-            request for request in answered if not request.is_error and not request.status
+            request for request in answered if not (request.is_error or request.has_succeeded)
         ),
+        lower_bounds=count_of(request for request in ended if request.is_lower_bound),
     )

@@ -18,13 +18,22 @@ from msgspec import Struct, field
 from kvtop.collectors.requests.protocols import http2
 from kvtop.collectors.requests.protocols.base import CONTROL, DecodingBudget, Outcome, RequestLabel
 from kvtop.collectors.requests.protocols.http2 import GapError, Http2Frame, Http2Reader
-from kvtop.collectors.requests.records import CERTAIN, NS, OPEN, SAMPLED, Exchange, endpoint_name
+from kvtop.collectors.requests.records import (
+    CERTAIN,
+    CLOSED_BY_SERVER,
+    MIN_ABANDONED_SECONDS,
+    NS,
+    OPEN,
+    SAMPLED,
+    Exchange,
+    endpoint_name,
+)
 from kvtop.collectors.requests.responses import MAX_SECONDS_OF_UNKNOWN_RESPONSE, MIN_PAUSE_SECONDS
 
 RECORD_FRAMES = 7
 FROM_CLIENT, IS_CALL, BACKLOG, CLOSED, LOST = 128, 256, 512, 1024, 2048
-CONTINUES_PAYLOAD, HAS_CALLS = 4096, 8192
-FRAMES = struct.Struct("=4I8Q2I2HI16s")
+CONTINUES_PAYLOAD, HAS_CALLS, HELD = 4096, 8192, 2097152
+FRAMES = struct.Struct("=4I9Q2I2HI16s")
 MAX_CONNECTIONS = 2000
 """How many HTTP/2 connections are tracked, in LRU order. Evicting an idle one loses only its route
 names."""
@@ -35,9 +44,6 @@ MAX_UNANSWERED = 2048
 """The most unanswered streams that are reported per batch of BPF records. Matches
 ``MAX_LISTED_EXCHANGES`` in ``sockets.h``.
 """
-MIN_ABANDONED_SECONDS = 0.1
-"""A canceled request counts as abandoned only if its client waited at least this long. An earlier
-cancellation is unlikely to be a timeout."""
 MIN_SECONDS_WITHOUT_WINDOW = 0.025
 """A WINDOW_UPDATE this long after the last data means that flow control was blocking the
 connection."""
@@ -70,6 +76,7 @@ class RawFrames(NamedTuple):
     parent: int = 0
     previous: int = 0
     blocked_ns: int = 0
+    released: int = 0
     draw: int = 0
     hop: int = 0
     family: int = 0
@@ -130,6 +137,10 @@ class _Stream(Struct):
     """Whether the client was still sending when the response began, or long after its headers."""
     is_over: bool = False
     is_abandoned: bool = False
+    awaits_release: bool = False
+    """Whether TCP is holding back the latest frame of the response."""
+    released: float = 0.0
+    """When TCP released a frame of the response that it had held back."""
 
     @property
     def is_streaming(self) -> bool:
@@ -153,6 +164,7 @@ class _Connection:
         """The total time for which the server's send buffer has been full."""
         self._short_window_seconds = 0.0
         self._over: list[_Stream] = []
+        self._unreleased: list[_Stream] = []
         self._client, self._server = Http2Reader(), Http2Reader()
         self._last_number = 0
         self._arrived = self._last_data = self._last_update = self._window_opened = 0.0
@@ -171,13 +183,18 @@ class _Connection:
         """The total seconds spent on a full send buffer and on short flow-control waits."""
         return self.blocked_seconds + self._short_window_seconds
 
-    def note_blocked_time(self, raw: RawFrames) -> None:
-        """Update `blocked_seconds` from a record, which may arrive out of order."""
+    def note_socket(self, raw: RawFrames) -> None:
+        """Note what a record says about the server's socket. Records may arrive out of order."""
         self.blocked_seconds = max(self.blocked_seconds, raw.blocked_ns * NS)
+        released, unreleased = raw.released * NS, self._unreleased
+        if unreleased and (released >= unreleased[0].ended or not raw.flags & HELD):
+            for stream in unreleased:
+                stream.awaits_release, stream.released = False, released
+            unreleased.clear()
 
     def read(self, raw: RawFrames, data: bytes) -> None:
         """Process the frames of one traced read or write. Raises `GapError`."""
-        self.note_blocked_time(raw)
+        self.note_socket(raw)
         is_from_client = bool(raw.flags & FROM_CLIENT)
         continues_payload = bool(raw.flags & CONTINUES_PAYLOAD)
         time = raw.arrived * NS
@@ -197,14 +214,18 @@ class _Connection:
 
     def close(self, raw: RawFrames) -> None:
         """End all streams."""
-        self.note_blocked_time(raw)
+        self.note_socket(raw)
         for number in list(self.open):
-            self._cancel(number, raw.time * NS)
+            self._cancel(number, raw.time * NS, is_by_server=bool(raw.flags & CLOSED_BY_SERVER))
 
-    def take_ended(self) -> list[_Stream]:
-        """Return and remove the ended streams. Also drop streams whose request was never seen."""
+    def take_ended(self, is_last: bool) -> list[_Stream]:
+        """Return and remove the ended streams. Also drop streams whose request was never seen.
+
+        A stream whose last frame TCP is holding back has not ended, unless ``is_last``.
+        """
         self.open = {number: stream for number, stream in self.open.items() if stream.opening}
-        ended, self._over = self._over, []
+        ended = [stream for stream in self._over if is_last or not stream.awaits_release]
+        self._over = [stream for stream in self._over if stream.awaits_release and not is_last]
         return ended
 
     def unanswered(self) -> Iterator[_Stream]:
@@ -277,7 +298,7 @@ class _Connection:
         self, stream: _Stream, frame: Http2Frame, raw: RawFrames, time: float
     ) -> None:
         if frame.type == http2.RST_STREAM:
-            stream.outcome = http2.reset_outcome(frame)
+            stream.outcome = http2.RESET
         elif frame.type == http2.HEADERS:
             _read_response_fields(stream, frame)
         else:
@@ -300,6 +321,9 @@ class _Connection:
             or bool(frame.flags & http2.END_STREAM)
             or stream.outcome.ends_at_first_byte
         )
+        if stream.is_over and raw.flags & HELD:
+            stream.awaits_release = True
+            self._unreleased.append(stream)
 
     def _wait_for_client(
         self, stream: _Stream, frame: Http2Frame, raw: RawFrames, time: float
@@ -318,9 +342,10 @@ class _Connection:
         gap = max(0.0, time - stream.ended)
         return gap if gap - seconds <= MAX_SECONDS_TO_RESUME else seconds
 
-    def _cancel(self, number: int, time: float) -> None:
+    def _cancel(self, number: int, time: float, is_by_server: bool = False) -> None:
         stream = self.open[number]
-        has_waited = stream.is_request_complete and time - stream.began >= MIN_ABANDONED_SECONDS
+        is_given_up = is_by_server or time - stream.began >= MIN_ABANDONED_SECONDS
+        has_waited = stream.is_request_complete and is_given_up
         if stream.opening is None or not (stream.responded or (has_waited and self._is_confirmed)):
             del self.open[number]
             return
@@ -329,6 +354,8 @@ class _Connection:
             stream.blocked_at_response = self.blocked_seconds
         elif stream.is_grpc is not False and time - stream.responded >= MIN_PAUSE_SECONDS:
             stream.ended, stream.is_two_way = time, True  # This is how a subscription ends.
+        elif is_by_server and not stream.is_over:
+            stream.outcome = Outcome(stream.outcome.status, is_error=True)
         self._end(number)
 
     def _end(self, number: int) -> None:
@@ -357,12 +384,12 @@ class Streams:
         """The tracked connections, in LRU order."""
 
     def decode(
-        self, records: Sequence[bytes], now: float, sampling: StreamSampling
+        self, records: Sequence[bytes], now: float, sampling: StreamSampling, is_last: bool = False
     ) -> StreamReading:
         """Decode a batch of BPF records into exchanges, and forget connections absent from it.
 
         Connections with the least data are decoded first, so that a flooded connection cannot use
-        up the CPU budget before their turn.
+        up the CPU budget before their turn. ``is_last`` means that tracing is about to pause.
         """
         by_connection = defaultdict[bytes, list[bytes]](list)
         for data in records:
@@ -373,7 +400,7 @@ class Streams:
         reading, listed = StreamReading(), []
         for key in sorted(by_connection, key=lambda key: sum(map(len, by_connection[key]))):
             own = by_connection[key]
-            if last := self._decode_connection(key, own, reading, sampling):
+            if last := self._decode_connection(key, own, reading, sampling, is_last):
                 listed.append((key, last))
         self._give_up_excess(reading, dict(listed))
         unanswered = (
@@ -386,7 +413,12 @@ class Streams:
         return reading
 
     def _decode_connection(
-        self, key: bytes, records: Sequence[bytes], reading: StreamReading, sampling: StreamSampling
+        self,
+        key: bytes,
+        records: Sequence[bytes],
+        reading: StreamReading,
+        sampling: StreamSampling,
+        is_last: bool,
     ) -> RawFrames | None:
         """Decode a connection's records. Return the one that lists it as still open, if any."""
         connection, listing = self._connections.get(key), None
@@ -395,7 +427,7 @@ class Streams:
             if raw.flags & OPEN:
                 listing = raw
                 if connection:
-                    connection.note_blocked_time(raw)
+                    connection.note_socket(raw)
             elif raw.flags & (CLOSED | LOST):
                 self._connections.pop(key, None)
                 if connection and raw.flags & CLOSED:
@@ -417,7 +449,7 @@ class Streams:
                 self._connections[key] = connection
         if connection is None:
             return None
-        for stream in connection.take_ended():
+        for stream in connection.take_ended(is_last or listing is None):
             if exchange := _exchange(connection, stream, sampling):
                 reading.exchanges.append(exchange)
             reading.responses += _is_front(stream.opening) and not stream.is_abandoned
@@ -468,6 +500,8 @@ def _exchange(
     closing, is_front = stream.closing or opening, _is_front(opening)
     began = stream.began
     responded, ended = max(began, stream.responded or now), max(began, stream.ended or now)
+    held_seconds = max(0.0, stream.released - ended)
+    ended += held_seconds
 
     draw = opening.draw / CERTAIN if opening.parent else _draw(stream.id)
     is_sampled = bool(opening.flags & SAMPLED) if opening.parent else draw < sampling.sampled_share
@@ -510,6 +544,8 @@ def _exchange(
         status=stream.outcome.status,
         is_error=stream.outcome.is_error,
         is_response_complete=stream.is_over,
+        held_seconds=held_seconds,
+        is_lower_bound=stream.awaits_release,
         is_sampled=is_sampled,
         is_abandoned=stream.is_abandoned,
         is_unanswered=not stream.responded,

@@ -42,10 +42,8 @@ _KIND_FIELDS = (
 )
 _Kind = tuple[bool, int, int, int, str, str, bool, str, bool, bool]
 _KIND = attrgetter(*_KIND_FIELDS)
-_COLUMN_COUNT = 15
-"""The number of integer columns per line. The last column is newer than kvtop 3.2, and is omitted
-if it is all zeros.
-"""
+_COLUMN_COUNT, _MIN_COLUMN_COUNT = 16, 14
+"""The number of integer columns per line. Trailing columns are omitted if they are all zeros."""
 _FIRST_INTERVAL_ITEM = 6
 _MAX_MESSAGES = 10_000_000
 
@@ -58,7 +56,7 @@ def encode_requests(report: RequestObservations) -> Line:
         for exchange in report.exchanges
     ]
     columns = [[row[index] for row in rows] for index in range(_COLUMN_COUNT)]
-    if not any(columns[-1]):
+    while len(columns) > _MIN_COLUMN_COUNT and not any(columns[-1]):
         columns.pop()
     header = EXCHANGES, report.time, report.requests, report.thread_names
     return [*header, list(kinds), columns, *interval_columns(report.intervals)]
@@ -83,6 +81,7 @@ def _numbers(exchange: ObservedExchange, time: float) -> tuple[int, ...]:
         exchange.response_bytes,
         _microseconds(exchange.client_seconds),
         _microseconds(exchange.stalled_seconds),
+        _microseconds(exchange.held_seconds),
     )
 
 
@@ -99,11 +98,9 @@ def decode_requests(line: Line, decoder: Decoder) -> RequestObservations:
     kinds: list[_Kind] = decoder.recurring_rows(_Kind, raw_kinds)
     if not isinstance(raw_columns, list):
         raise DecodeError("expected a list of columns")
-    if len(raw_columns) == _COLUMN_COUNT - 1:
-        columns = decode_columns(raw_columns, _COLUMN_COUNT - 1)
-        columns = [*columns, [0] * len(columns[0])]
-    else:
-        columns = decode_columns(raw_columns, _COLUMN_COUNT)
+    count = min(max(len(raw_columns), _MIN_COLUMN_COUNT), _COLUMN_COUNT)
+    columns = decode_columns(raw_columns, count)
+    columns = [*columns, *[[0] * len(columns[0])] * (_COLUMN_COUNT - count)]
     if len(set(map(len, columns))) != 1:
         raise DecodeError("the columns have different lengths")
     if not all(0 <= kind < len(kinds) for kind in columns[0]):
@@ -122,7 +119,7 @@ def _exchange(kind: _Kind, numbers: list[int], time: float) -> ObservedExchange:
     is_call, pid, first_thread, last_thread, endpoint, name = kind[:6]
     is_handshake, status, is_unanswered, has_all_calls = kind[6:]
     number, parent, previous, age, read, responded, ended, connecting, connected = numbers[:9]
-    messages, parts, response_bytes, client, stalled = numbers[9:]
+    messages, parts, response_bytes, client, stalled, held = numbers[9:]
     if min(read, responded, connecting, connected, messages, parts, response_bytes, client) < 0:
         raise DecodeError("an exchange has a negative number")
     if min(pid, first_thread, last_thread) < 0:
@@ -131,7 +128,7 @@ def _exchange(kind: _Kind, numbers: list[int], time: float) -> ObservedExchange:
         raise DecodeError("an exchange is out of range")
     if responded > ended or connected > connecting or messages > _MAX_MESSAGES:
         raise DecodeError("an exchange is inconsistent")
-    if not 0 <= stalled <= ended:
+    if not (0 <= stalled <= ended and 0 <= held <= ended):
         raise DecodeError("an exchange has stalled for longer than it lasted")
     began = _microseconds(time) - age
     return ObservedExchange(
@@ -159,4 +156,5 @@ def _exchange(kind: _Kind, numbers: list[int], time: float) -> ObservedExchange:
         is_unanswered,
         has_all_calls,
         stalled / 1e6,
+        held / 1e6,
     )

@@ -98,6 +98,10 @@ class ObservedExchange(NamedTuple):
     """For a response that stalled before reaching its Content-Length, how long the client waited
     after the last byte. ``ended`` is then the end of that wait.
     """
+    held_seconds: float = 0.0
+    """How long TCP held back the response after the server's last write, as Nagle's algorithm does.
+    ``ended`` is then the end of that delay.
+    """
 
     @property
     def seconds(self) -> float:

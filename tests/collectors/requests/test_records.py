@@ -14,12 +14,17 @@ from kvtop.collectors.requests.records import (
     ABANDONED,
     CERTAIN,
     CLOSED_BY_SERVER,
+    OPEN,
     RECORD_CALL,
     SAMPLED,
     Exchange,
     decode_exchange,
     decode_exchanges,
 )
+from kvtop.collectors.requests.responses import Responses
+from kvtop.collectors.requests.route_stats import count_routes
+from kvtop.model.events import Outcomes
+from tests.collectors.requests.protocols.wire import tls
 from tests.collectors.requests.synthetic import raw_exchange
 
 NOW = 100.0
@@ -110,10 +115,11 @@ def silent_after(
         (b"HEAD", OK + LENGTH + b"\r\n", 2),
         (b"GET", b"HTTP/1.1 204 No Content\r\n" + LENGTH + b"\r\n", 2),
         (b"GET", b"HTTP/1.1 304 Not Modified\r\n" + LENGTH + b"\r\n", 2),
-        (b"GET", OK + LENGTH + b"Transfer-Encoding: chunked\r\n\r\n1\r\na\r\n", 2),
+        (b"GET", OK + LENGTH + b"Transfer-Encoding: chunked\r\n\r\n1\r\na\r\n0\r\n\r\n", 2),
+        (b"GET", OK + b"Transfer-Encoding: chunked\r\n\r\n1\r\na\r\n", 8),
         (b"GET", OK + b"\r\nabc", 2),
     ],
-    ids=["short", "complete", "HEAD", "204", "304", "chunked", "no length"],
+    ids=["short", "complete", "HEAD", "204", "304", "chunked", "no last chunk", "no length"],
 )
 def test_a_silence_is_latency_only_after_a_short_response(
     method: bytes, response: bytes, ended: float
@@ -128,3 +134,73 @@ def test_a_brief_silence_is_a_stall_only_if_the_server_closes_the_connection(
     request = silent_after(OK + LENGTH + b"\r\nabc", 1, flags=flags)
 
     assert request.stalled_seconds == pytest.approx(stalled_seconds)
+
+
+CHUNKS = OK + b"Transfer-Encoding: chunked\r\n\r\n1\r\na\r\n"
+
+
+@pytest.mark.parametrize(
+    ("response", "flags", "outcomes"),
+    [
+        pytest.param(OK + LENGTH + b"\r\nabc", CLOSED_BY_SERVER, Outcomes(failed=1), id="short"),
+        pytest.param(CHUNKS, CLOSED_BY_SERVER, Outcomes(failed=1), id="no last chunk"),
+        pytest.param(OK, CLOSED_BY_SERVER, Outcomes(failed=1), id="within the headers"),
+        pytest.param(OK + b"\r\nabc", CLOSED_BY_SERVER, Outcomes(succeeded=1), id="no length"),
+        pytest.param(CHUNKS, 0, Outcomes(unseen=1), id="the client leaves"),
+    ],
+)
+def test_a_response_that_the_server_cuts_short_has_failed(
+    response: bytes, flags: int, outcomes: Outcomes
+) -> None:
+    [route] = count_routes([silent_after(response, 0, flags=flags)], lambda request: False)
+
+    assert route.outcomes == outcomes
+
+
+@pytest.mark.parametrize(
+    ("header", "has_succeeded"), [(b"Connection: close", True), (b"A: b", False)]
+)
+def test_a_response_of_unknown_length_needs_to_announce_that_the_connection_closes(
+    header: bytes, has_succeeded: bool
+) -> None:
+    response = OK + header + b"\r\nCookie: a"
+    raw = raw_exchange(1, 2, response=response, response_bytes=900, flags=CLOSED_BY_SERVER)
+
+    assert decode(raw).has_succeeded == has_succeeded
+
+
+@pytest.mark.parametrize(("head", "name"), [(b"GET / HTTP/1.1\r\n\r\n", "GET /"), (b"bye", "")])
+def test_a_message_that_the_server_drops_at_once_counts_only_if_it_is_a_known_request(
+    head: bytes, name: str
+) -> None:
+    raw = raw_exchange(1, 1.001, head, b"", response_parts=0, flags=ABANDONED | CLOSED_BY_SERVER)
+
+    label = decode(raw).label
+
+    assert (label.name, label == CONTROL) == (name, not name)
+
+
+@pytest.mark.parametrize("is_last", [False, True])
+def test_a_response_that_tcp_still_holds_back_counts_only_as_a_lower_bound(is_last: bool) -> None:
+    held = decode(raw_exchange(NOW - 0.02, NOW - 0.01, held_since=1, flags=OPEN))
+
+    routes = count_routes(Responses().settle([held], NOW, is_last), lambda request: False)
+
+    bounds = [(route.lower_bounds, route.max_seconds) for route in routes]
+    assert bounds == [(1, pytest.approx(0.02))] * is_last
+
+
+def test_a_response_that_its_client_waits_for_in_vain_has_failed() -> None:
+    assert silent_after(CHUNKS, 1).is_error
+
+
+@pytest.mark.parametrize(("later_bytes", "is_lower_bound"), [(24, False), (2000, True)])
+def test_an_encrypted_response_that_goes_on_after_a_pause_has_only_a_lower_bound(
+    later_bytes: int, is_lower_bound: bool
+) -> None:
+    record = tls(23, 80)
+    sizes = {"paused_bytes": len(record), "response_bytes": len(record) + later_bytes}
+
+    exchange = decode(raw_exchange(1, 3, record, record, paused=2_000_000_000, **sizes))
+
+    assert (exchange.seconds, exchange.is_lower_bound) == (pytest.approx(1), is_lower_bound)

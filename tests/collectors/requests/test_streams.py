@@ -24,13 +24,14 @@ from kvtop.collectors.requests.protocols.http2 import (
     RST_STREAM,
     WINDOW_UPDATE,
 )
-from kvtop.collectors.requests.records import OPEN, Exchange
+from kvtop.collectors.requests.records import CLOSED_BY_SERVER, OPEN, Exchange
 from kvtop.collectors.requests.streams import (
     BACKLOG,
     CLOSED,
     CONTINUES_PAYLOAD,
     FRAMES,
     FROM_CLIENT,
+    HELD,
     IS_CALL,
     LOST,
     MAX_OPEN_STREAMS,
@@ -44,7 +45,6 @@ GET, POST, OK, NEWEST = b"\x82\x86", b"\x83\x86", b"\x88", b"\xbe"
 GRPC = header_field("content-type", "application/grpc")
 LAST = END_HEADERS | END_STREAM
 SETTINGS = http2(4, 0, 0, b"")
-CANCEL, INTERNAL_ERROR = b"\0\0\0\x08", b"\0\0\0\x02"
 _INODES = count(1)
 
 
@@ -79,13 +79,15 @@ class Peer:
     def __init__(self, flags: int = 0) -> None:
         self.records: list[bytes] = []
         self.streams = Streams(DecodingBudget())
-        self.blocked_seconds = 0.0
+        self.blocked_seconds = self.released = 0.0
         self._raw = RawFrames(flags=flags, inode=next(_INODES), family=socket.AF_INET, port=80)
 
     def add(self, time: float, frames: bytes = b"", flags: int = 0) -> None:
         ns = round(time * 1e9)
         raw = self._raw._replace(time=ns + 1, arrived=ns, flags=self._raw.flags | flags)
-        raw = raw._replace(blocked_ns=round(self.blocked_seconds * 1e9))
+        raw = raw._replace(
+            blocked_ns=round(self.blocked_seconds * 1e9), released=round(self.released * 1e9)
+        )
         self.records.append(FRAMES.pack(*raw) + frames)
 
     def client(self, time: float, frames: bytes, flags: int = 0) -> None:
@@ -94,10 +96,10 @@ class Peer:
     def server(self, time: float, frames: bytes) -> None:
         self.add(time, frames)
 
-    def read(self, now: float = 100.0) -> list[Exchange]:
-        self.add(now, flags=OPEN)
+    def read(self, now: float = 100.0, flags: int = 0, is_last: bool = False) -> list[Exchange]:
+        self.add(now, flags=OPEN | flags)
         records, self.records = self.records, []
-        return self.streams.decode(records, now, StreamSampling()).exchanges
+        return self.streams.decode(records, now, StreamSampling(), is_last).exchanges
 
 
 def timed(exchanges: list[Exchange]) -> list[tuple[str, float]]:
@@ -298,9 +300,9 @@ def test_a_stream_of_events_ends_at_its_first_byte() -> None:
 
 def test_a_client_that_gives_up_has_abandoned_its_requests() -> None:
     peer = Peer()
-    peer.client(1, get(1) + get(3) + get(5) + http2(RST_STREAM, 0, 5, CANCEL))
+    peer.client(1, get(1) + get(3) + get(5) + http2(RST_STREAM, 0, 5, b""))
     peer.server(1, SETTINGS)
-    peer.client(2, http2(RST_STREAM, 0, 1, CANCEL))
+    peer.client(2, http2(RST_STREAM, 0, 1, b""))
     peer.add(3, flags=CLOSED)
 
     exchanges = peer.read()
@@ -309,13 +311,53 @@ def test_a_client_that_gives_up_has_abandoned_its_requests() -> None:
     assert all(exchange.is_abandoned for exchange in exchanges)
 
 
-@pytest.mark.parametrize(("code", "is_error"), [(INTERNAL_ERROR, True), (CANCEL, False)])
-def test_a_reset_is_an_error_if_the_server_has_failed(code: bytes, is_error: bool) -> None:
+@pytest.mark.parametrize("before", [b"", headers(1) + data(1)], ids=["at once", "in the body"])
+def test_a_stream_that_the_server_resets_has_failed(before: bytes) -> None:
     peer = Peer()
     peer.client(1, get(1))
-    peer.server(2, http2(RST_STREAM, 0, 1, code))
+    peer.server(2, before + http2(RST_STREAM, 0, 1, b""))
 
-    assert [exchange.is_error for exchange in peer.read()] == [is_error]
+    assert [exchange.is_error for exchange in peer.read()] == [True]
+
+
+@pytest.mark.parametrize("flags", [CLOSED_BY_SERVER, 0], ids=["server", "client"])
+def test_an_unfinished_response_has_failed_if_the_server_closes_the_connection(flags: int) -> None:
+    peer = Peer()
+    peer.client(1, get(1))
+    peer.server(2, headers(1) + data(1))
+    peer.add(2.01, flags=CLOSED | flags)
+
+    [exchange] = peer.read()
+
+    assert (exchange.is_error, exchange.has_succeeded) == (bool(flags), False)
+
+
+def test_a_request_is_abandoned_however_soon_the_server_closes_the_connection() -> None:
+    peer = Peer()
+    peer.server(1, SETTINGS)
+    peer.client(1, get(1))
+    peer.add(1.001, flags=CLOSED | CLOSED_BY_SERVER)
+
+    assert [exchange.is_abandoned for exchange in peer.read()] == [True]
+
+
+def test_a_response_that_tcp_holds_back_lasts_until_its_release() -> None:
+    peer = Peer()
+    peer.client(1, get(1))
+    peer.add(2, ok(1), HELD)
+    assert peer.read(2.01, HELD) == []
+
+    peer.released = 2.04
+
+    assert timed(peer.read()) == [("GET /a", 1.04)]
+
+
+def test_a_response_that_is_held_back_when_tracing_pauses_has_only_a_lower_bound() -> None:
+    peer = Peer()
+    peer.client(1, get(1))
+    peer.add(2, ok(1), HELD)
+
+    assert [exchange.is_lower_bound for exchange in peer.read(2.01, HELD, is_last=True)] == [True]
 
 
 def test_a_response_may_be_reported_before_its_call() -> None:

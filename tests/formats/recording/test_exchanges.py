@@ -63,6 +63,12 @@ def test_a_stalled_response_is_read_as_written() -> None:
     assert decode(encode_requests(report)) == report
 
 
+def test_a_response_that_was_held_back_is_read_as_written() -> None:
+    report = observed("GET /", [InState(KernelState.EVENTS, 0.5)], 10.0, held_seconds=0.25)
+
+    assert decode(encode_requests(report)) == report
+
+
 def test_a_report_is_read_as_written() -> None:
     assert decode(encode_requests(REPORT)) == REPORT
 

@@ -86,12 +86,19 @@ class Payload(Struct, frozen=True):
     """The message's first bytes, possibly truncated."""
     size: int
     tail: bytes = b""
-    """The message's last eight bytes, with zeros for unknown bytes."""
+    """The message's last bytes: at least eight, with zeros for unknown bytes. A response may have
+    up to 192.
+    """
 
     @property
     def is_cut(self) -> bool:
         """Whether the message is longer than its captured ``head``."""
         return self.size > len(self.head)
+
+    @property
+    def ending(self) -> bytes:
+        """The longest captured part of the message that reaches its end."""
+        return self.tail if self.is_cut else self.head
 
     def ends_with(self, *endings: bytes) -> bool | None:
         """Return whether the message ends with one of ``endings``, or None if unknown."""
@@ -113,6 +120,7 @@ class Outcome(Struct, frozen=True):
     """A decoded response."""
 
     status: str = ""
+    """The status, such as "200". Empty if it is not among the captured bytes."""
     is_error: bool = False
     is_complete: bool | None = None
     ends_at_first_byte: bool = False
@@ -123,6 +131,9 @@ class Outcome(Struct, frozen=True):
     """
     is_short: bool = False
     """Whether the body has fewer bytes so far than its Content-Length announces."""
+    may_end_at_close: bool = False
+    """Whether closing the connection is a regular end of this response, which does not truncate it.
+    """
 
 
 def is_server_error(status: int) -> bool:
@@ -131,8 +142,10 @@ def is_server_error(status: int) -> bool:
     return status >= HTTPStatus.INTERNAL_SERVER_ERROR and status not in unsupported
 
 
-def database_outcome(is_error: bool, is_complete: bool | None) -> Outcome:
-    """Return the outcome for a protocol that has no status codes."""
+def database_outcome(is_error: bool | None, is_complete: bool | None) -> Outcome:
+    """Return the outcome for a protocol without status codes. ``is_error`` is None if unknown."""
+    if is_error is None:
+        return Outcome(is_complete=is_complete)
     return Outcome(DATABASE_ERROR if is_error else "OK", is_error, is_complete)
 
 

@@ -30,10 +30,13 @@ _CHUNKED = re.compile(rb"\ntransfer-encoding:[^\n]{0,20}chunked", re.IGNORECASE)
 _EVENT_STREAM = re.compile(
     rb"\ncontent-type: *(?:text/event-stream|multipart/x-mixed-replace)", re.IGNORECASE
 )
-_LAST_CHUNK = b"\n0\r\n\r\n", b"\x000\r\n\r\n"
-"""The bytes that end a chunked body. In the second variant, the last chunk had its own buffer, so
-the byte before it was not captured and reads as 0.
+_LAST_CHUNK = re.compile(rb"(?:\A|[\n\0])0+(?:;[^\r\n]*+)?\r\n(?:[\w-]++:[^\r\n]*+\r\n)*+\r\n\Z")
+"""Matches the end of a chunked body, with any trailers. If the last chunk had its own buffer, the
+byte before it was not captured, and is absent or 0.
 """
+_MAY_END_TRAILERS = re.compile(rb"\A(?:\0*+|[^\r\n]*+\r\n\r\n)\Z")
+"""Matches captured bytes that are too few to show whether a last chunk precedes them."""
+_ANNOUNCES_CLOSE = re.compile(rb"\nconnection: *close|HTTP/1\.0[ \r]", re.IGNORECASE)
 _METHODS_WITHOUT_BODY = b"GET", b"HEAD", b"OPTIONS", b"CONNECT", b"TRACE", b"PURGE"
 _STATUSES_WITHOUT_BODY = HTTPStatus.NO_CONTENT, HTTPStatus.NOT_MODIFIED
 _PIPELINE = RequestLabel(MessageKind.REQUEST, suffix=" (pipeline)")
@@ -57,6 +60,7 @@ class Http1(ProtocolDecoder):
         self._label: RequestLabel | None = None
         self._awaits_body = False
         self._is_upgraded = False
+        self._asks_to_close = False
 
     def request(self, message: Payload) -> DecodedRequest | None:
         """Decode a request, or a request body that follows "100 Continue"."""
@@ -67,9 +71,11 @@ class Http1(ProtocolDecoder):
         if match is None:
             return DecodedRequest(self._label) if awaits_body and self._label else None
         self._method, self._label = match[1], route_label(match[1], match[2])
+        self._asks_to_close = _ANNOUNCES_CLOSE.search(message.head) is not None
         if self._method == b"CONNECT" and match[2].startswith(b"/"):
             self._label = _RPC_HANDSHAKE
         if _is_pipeline(message):
+            self._label = _PIPELINE
             return DecodedRequest(_PIPELINE, is_complete=True)
         return DecodedRequest(self._label, self._is_request_complete(message))
 
@@ -105,14 +111,24 @@ class Http1(ProtocolDecoder):
             or _EVENT_STREAM.search(_headers(message.head)[0]) is not None
         )
         has_no_body = ends_at_first_byte or status in _STATUSES_WITHOUT_BODY
+        is_complete = has_no_body or _has_whole_body(message, without_length=False)
+        is_error = is_server_error(status)
         return Outcome(
-            str(status),
-            is_error=is_server_error(status),
-            is_complete=has_no_body or _has_whole_body(message, without_length=False),
+            # The status of the first of several pipelined responses says nothing about the others.
+            "" if self._label is _PIPELINE and not is_error else str(status),
+            is_error=is_error,
+            is_complete=is_complete,
+            may_end_at_close=not is_complete and self._may_end_at_close(message, is_complete),
             ends_at_first_byte=ends_at_first_byte,
             is_clients_turn=status == HTTPStatus.REQUEST_TIMEOUT,
             is_short=not has_no_body and _is_short(message),
         )
+
+    def _may_end_at_close(self, message: Payload, is_complete: bool | None) -> bool:
+        headers, has_all_headers = _headers(message.head)
+        if is_complete is None:
+            return self._asks_to_close or _ANNOUNCES_CLOSE.search(headers) is not None
+        return has_all_headers and not (_CHUNKED.search(headers) or _CONTENT_LENGTH.search(headers))
 
     def skip(self) -> None:
         """Forget any pending "100 Continue", because exchanges were missed."""
@@ -140,7 +156,7 @@ def _is_short(message: Payload) -> bool:
     headers, _ = _headers(message.head)
     length = _CONTENT_LENGTH.search(headers)
     # Chunks override the length, and their header may be beyond the captured bytes.
-    if length is None or _CHUNKED.search(headers) or message.ends_with(*_LAST_CHUNK):
+    if length is None or _CHUNKED.search(headers) or _has_last_chunk(message):
         return False
     return message.size < len(headers) + int(length[1])
 
@@ -152,7 +168,7 @@ def _has_whole_body(message: Payload, without_length: bool) -> bool | None:
     """
     headers, has_all_headers = _headers(message.head)
     if _CHUNKED.search(headers):
-        return message.ends_with(*_LAST_CHUNK)
+        return _has_last_chunk(message)
     if length := _CONTENT_LENGTH.search(headers):
         if message.size < len(headers) + int(length[1]):
             return False
@@ -161,4 +177,12 @@ def _has_whole_body(message: Payload, without_length: bool) -> bool | None:
         return without_length
     if not message.is_cut:
         return False
-    return message.ends_with(*_LAST_CHUNK) or None
+    return _has_last_chunk(message) or None
+
+
+def _has_last_chunk(message: Payload) -> bool | None:
+    """Return whether a message ends as a chunked body does, or None if too little was captured."""
+    ending = message.ending
+    if _LAST_CHUNK.search(ending):
+        return True
+    return None if message.is_cut and _MAY_END_TRAILERS.search(ending) else False

@@ -27,15 +27,17 @@ from kvtop.collectors.requests.protocols.paths import METHODS, route_label
 
 SUFFIX = " (HTTP/2)"
 UNPAIRED = RequestLabel(MessageKind.MULTIPLEXED, suffix=SUFFIX)
+RESET = Outcome("reset", is_error=True)
+"""The outcome of a stream that the server has reset before the end of its response."""
 DATA, HEADERS, RST_STREAM, SETTINGS, PUSH_PROMISE = 0, 1, 3, 4, 5
 GOAWAY, WINDOW_UPDATE, CONTINUATION = 7, 8, 9
 END_STREAM, END_HEADERS, PADDED, PRIORITY = 0x01, 0x04, 0x08, 0x20
 ACK = 0x01
 MAX_BLOCK_BYTES = 32_768
 """The size limit for a header block. Most servers reject larger headers."""
-_WITH_PAYLOAD = frozenset((HEADERS, RST_STREAM, PUSH_PROMISE, CONTINUATION))
+_WITH_PAYLOAD = frozenset((HEADERS, PUSH_PROMISE, CONTINUATION))
 """The frame types whose payload is captured. Must match ``keeps_payload`` in ``frames.h``."""
-_WITHOUT_PAYLOAD = frozenset((DATA, SETTINGS, GOAWAY, WINDOW_UPDATE))
+_WITHOUT_PAYLOAD = frozenset((DATA, RST_STREAM, SETTINGS, GOAWAY, WINDOW_UPDATE))
 _HEADER = struct.Struct(">IBI")
 _PRIORITY_BYTES, _PROMISED_STREAM_BYTES = 5, 4
 _UNNAMED = RequestLabel(MessageKind.REQUEST, suffix=SUFFIX)
@@ -56,8 +58,6 @@ _GRPC_STATUSES = {
 _GRPC_SERVER_ERRORS = "UNKNOWN", "DEADLINE_EXCEEDED", "INTERNAL", "UNAVAILABLE", "DATA_LOSS"
 """The gRPC statuses that count as server errors: OpenTelemetry's list without UNIMPLEMENTED, which
 any client can cause."""
-_RESETS_BY_FAILURE = b"\0\0\0\x02", b"\0\0\0\x07"
-"""The RST_STREAM codes that blame the server: INTERNAL_ERROR and REFUSED_STREAM."""
 _PREFACE = b"PRI * HTTP/2"
 _FRAME = re.compile(
     # DATA, HEADERS and RST_STREAM of a client's stream, which has an odd number.
@@ -109,7 +109,7 @@ class Http2Frame(NamedTuple):
     offset: int
     """The frame's distance in bytes on the wire from the first frame of its BPF record."""
     payload: bytes = b""
-    """The frame's payload. `Http2Reader` yields it only for RST_STREAM."""
+    """The payload of a frame of a header block. It is empty in the frames that are yielded."""
     fields: Fields = MappingProxyType({})
 
 
@@ -144,7 +144,7 @@ class Http2Reader:
                 frame = Http2Frame(
                     kind, flags, stream, length, number, offset, data[end - length : end]
                 )
-                if whole := frame if kind == RST_STREAM else self._add_to_block(frame):
+                if whole := self._add_to_block(frame):
                     yield whole
             start, number, offset = end, number + 1, offset + _HEADER.size + length
         self._partial_frame = data[start:]
@@ -236,8 +236,3 @@ def outcome(fields: Fields) -> Outcome:
         is_error=is_server_error(int(status)),
         ends_at_first_byte=fields.get(hpack.CONTENT_TYPE, b"").startswith(b"text/event-stream"),
     )
-
-
-def reset_outcome(frame: Http2Frame) -> Outcome:
-    """Return the outcome of a stream that the server has reset."""
-    return Outcome("reset", is_error=frame.payload in _RESETS_BY_FAILURE)

@@ -22,7 +22,10 @@ MAX_STATEMENTS = 256
 """How many prepared statements are remembered per connection. MySQL never reuses their IDs."""
 _HEADER_BYTES = 4
 _COM_STMT_PREPARE = b"\x16"
-_OK, _ERR = b"\0", b"\xff"
+_OK, _LOCAL_INFILE, _PROGRESS = b"\0", b"\xfb", b"\xff\xff\xff"
+_SERVER_MORE_RESULTS_EXISTS = 0x08
+_MIN_BYTES_TO_FIND_END = 128
+"""A captured ending of this size would hold the whole EOF or OK packet, if there were one."""
 # A command has the sequence number 0. MySQL 8 puts two bytes of query attributes before the text.
 _QUERY = re.compile(rb"...\0([\x03\x16])(?:\0\x01)?(?=[\s(]*+(?:[A-Za-z#]|/\*|--))", re.DOTALL)
 # A PostgreSQL message of length 0x16 starts like COM_STMT_PREPARE, but its text ends with NUL.
@@ -35,7 +38,15 @@ _QUIT = b"\x01\0\0\0\x01"
 _RESPONSE = re.compile(rb"..\0[\x01-\x0a].", re.DOTALL)
 _PREPARE_OK = re.compile(rb".\0\0\x01\0(....)", re.DOTALL)
 # An EOF packet, or the OK packet that replaces it, as far as it fits into a tail.
-_END_OF_ROWS = re.compile(rb"\0\0.\xfe....|.\xfe\0\0....", re.DOTALL)
+_END_OF_ROWS = re.compile(rb"\0\0.\xfe..(.).|.\xfe\0\0(.)...", re.DOTALL)
+# An ERR packet. MariaDB reports a statement's progress with the error code 0xffff.
+_ERROR = re.compile(rb"\xff(?!\xff\xff)")
+# An EOF packet, or an OK packet with its two length-encoded integers, up to the status flags.
+_END_OF_RESULT = re.compile(
+    rb"(?:\xfe..(?=..\Z)|[\0\xfe](?:[\0-\xfa]|\xfc..|\xfd...|\xfe.{8}){2}(?=....))(?P<status>.)",
+    re.DOTALL,
+)
+_SHORT_PACKET = re.compile(rb"(?=.[\0-\x02]\0.[\0\xfe\xff])", re.DOTALL)
 _TOKEN = re.compile(
     # Whether a backslash escapes a quote depends on the SQL mode, so everything after one is
     # hidden. The same applies if the end of /*! */ or /*+ */ depends on whether the server parses
@@ -99,16 +110,58 @@ class MySql(ProtocolDecoder):
         return sql.preparation_of(label)
 
     def response(self, message: Payload) -> Outcome | None:
-        """Decode a response's first packet, and check whether its rows have ended."""
+        """Decode the packet that ends a response, because a query can fail after any row."""
         head = message.head
         if not _RESPONSE.match(head):
             return None
+        is_one_packet = message.size == _packet_bytes(head)
+        if _ERROR.match(head, _HEADER_BYTES):
+            return database_outcome(True, is_one_packet or None)
         if self._preparing is not None and (prepared := _PREPARE_OK.match(head)):
             self._statements[prepared[1]] = self._preparing
-        kind = head[_HEADER_BYTES : _HEADER_BYTES + 1]
-        is_one_packet = kind in (_OK, _ERR) and message.size == _packet_bytes(head)
-        is_complete = is_one_packet or _END_OF_ROWS.fullmatch(message.tail) is not None
-        return database_outcome(kind == _ERR, is_complete or None)
+            # The definitions of parameters and columns need not end with an EOF packet.
+            return database_outcome(False, is_one_packet or _ends_with_eof(message) or None)
+        if self._is_logging_in or head.startswith(_LOCAL_INFILE, _HEADER_BYTES):
+            return database_outcome(False, is_one_packet or None)
+
+        last = head[_HEADER_BYTES:] if is_one_packet else _last_packet(message)
+        if _ERROR.match(last):
+            return database_outcome(True, is_complete=True)
+        if end := _END_OF_RESULT.match(last):
+            has_more = _has_more_results(end)
+            return database_outcome(None if has_more else False, not has_more)
+        if _ends_with_eof(message):
+            return database_outcome(False, is_complete=True)
+        is_in_rows = not message.is_cut or len(message.tail) >= _MIN_BYTES_TO_FIND_END
+        return database_outcome(None, False if is_in_rows else None)
+
+
+def _last_packet(message: Payload) -> bytes:
+    """Return the payload of the ERR, EOF or OK packet that ends a response, or b"" if none does."""
+    ending, after_result = message.ending, 0
+    for header in _SHORT_PACKET.finditer(ending):
+        start = header.start()
+        end = start + _packet_bytes(ending[start:])
+        payload = ending[start + _HEADER_BYTES : end]
+        # A row can begin like an OK packet, but an OK packet never follows a row.
+        if payload.startswith(_OK) and start != after_result:
+            continue
+        if end == len(ending):
+            return payload
+        result = _END_OF_RESULT.match(payload)
+        if payload.startswith(_PROGRESS) or (result and _has_more_results(result)):
+            after_result = end
+    return b""
+
+
+def _has_more_results(end_of_result: re.Match[bytes]) -> bool:
+    return bool(end_of_result["status"][0] & _SERVER_MORE_RESULTS_EXISTS)
+
+
+def _ends_with_eof(message: Payload) -> bool:
+    """Return whether the last eight bytes, which are always captured, end the last result."""
+    end = _END_OF_ROWS.fullmatch(message.ending[-8:])
+    return end is not None and not end[end.lastindex or 0][0] & _SERVER_MORE_RESULTS_EXISTS
 
 
 def _is_one_packet_or_before_tls(message: Payload) -> bool:

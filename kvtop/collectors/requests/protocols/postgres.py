@@ -40,9 +40,19 @@ _NEVER_REUSED = re.compile(
 other SQL."""
 _SYNC = b"S\0\0\0\x04"
 _READY_FOR_QUERY = tuple(b"Z\0\0\0\x05" + status for status in (b"I", b"T", b"E"))
-_READY_AFTER_ERROR = b"\0\0" + _READY_FOR_QUERY[0]
-"""The last bytes of a failed query's response. An ErrorResponse ends with two zero bytes, whereas a
-CommandComplete ends with only one."""
+_ENDS_WITH_ERROR = re.compile(rb"\0R\w+\0\0(?:Z\0\0\0\x05.)?\Z")
+"""Matches the end of an ErrorResponse, whose last field names the routine that reported it."""
+_ENDS_WITH_SUCCESS = re.compile(
+    # CommandComplete, or a message without a body, such as PortalSuspended.
+    rb"(?:C\0\0\0.[A-Z][A-Z \d]+\0|[123Ins]\0\0\0\x04)\Z"
+    # An ErrorResponse ends with two zero bytes.
+    rb"|[^\0].Z\0\0\0\x05.\Z|\0[^\0]Z\0\0\0\x05.\Z",
+    re.DOTALL,
+)
+_LAST_MESSAGE = re.compile(rb"(?=([AENS])(\0\0..))", re.DOTALL)
+"""Matches the headers of the messages that can end with two zero bytes after a query."""
+_SHORTEST_TAIL_BYTES = 8
+"""The size of `Payload.tail` if the last write was no longer than that."""
 _DESCRIBE_AND_SYNC_BYTES = 12
 """The size of a Describe plus a Sync message, excluding the statement's name."""
 _DESCRIBE_EXECUTE_AND_SYNC_BYTES = 22
@@ -65,6 +75,8 @@ class Postgres(ProtocolDecoder):
         self._statements = BoundedDict[bytes, RequestLabel](MAX_STATEMENTS)
         self._reusable_names: set[bytes] = set()
         self._awaits_ready_for_query = False
+        self._only_prepares = False
+        self._is_pipeline = False
 
     def request(self, message: Payload) -> DecodedRequest | None:
         """Decode a simple query, or the messages of an extended one."""
@@ -90,6 +102,8 @@ class Postgres(ProtocolDecoder):
             and unseen_bytes > _DESCRIBE_AND_SYNC_BYTES + len(prepared[-1])
         ):
             executed.append(label)  # The statement's Bind comes after the captured bytes.
+        self._is_pipeline = any(part.type in (b"Q", b"S") for part in parts[:-1])
+        self._only_prepares = not executed
         if executed:
             # Drivers send the BEGIN of a transaction together with its first query.
             label = next(
@@ -143,10 +157,31 @@ class Postgres(ProtocolDecoder):
         is_copy_from_client = not types.isdisjoint((b"G", b"W"))
         if not is_complete and (is_copy_from_client or not self._awaits_ready_for_query):
             is_complete = None
-        has_failed = b"E" in types or bool(message.ends_with(_READY_FOR_QUERY[-1]))
-        if b"D" in types and message.is_cut:  # A query can fail after many rows.
-            has_failed |= bool(message.ends_with(_READY_AFTER_ERROR))
+        if b"E" in types or message.ends_with(_READY_FOR_QUERY[-1]):
+            return database_outcome(True, is_complete)
+        # A query can fail after a long description of its columns, after notices, or after rows.
+        has_failed = message.is_cut and self._ends_in_error(message.tail)
+        if message.is_cut and self._is_pipeline and not has_failed:
+            has_failed = None  # The server goes on after an error, which may be anywhere.
         return database_outcome(has_failed, is_complete)
+
+    def _ends_in_error(self, tail: bytes) -> bool | None:
+        """Return whether a response's last bytes are those of an error, or None if unknown."""
+        if _ENDS_WITH_SUCCESS.search(tail):
+            return False
+        end = len(tail) - (len(_READY_FOR_QUERY[0]) if tail.endswith(_READY_FOR_QUERY) else 0)
+        for header in _LAST_MESSAGE.finditer(tail):
+            if header.start() + 1 + int.from_bytes(header[2], "big") == end:
+                return header[1] == b"E"
+        if _ENDS_WITH_ERROR.search(tail):
+            return True
+        if end == len(tail):
+            return None
+        # The server flushes an error, so that ReadyForQuery comes alone. A RowDescription also ends
+        # with two zero bytes, but is not flushed.
+        if len(tail) == _SHORTEST_TAIL_BYTES:
+            return True
+        return False if self._only_prepares else None
 
     def skip(self) -> None:
         """Forget statements with reusable names, which a missed message may have redefined."""

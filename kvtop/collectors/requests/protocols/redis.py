@@ -41,6 +41,8 @@ class _Values(Struct, frozen=True):
     """Whether the message ends at the end of a value, or None if too little was captured to
     tell.
     """
+    has_error: bool
+    """Whether any value is an error, even inside an array, as in the reply to EXEC."""
 
 
 class Redis(ProtocolDecoder):
@@ -51,10 +53,12 @@ class Redis(ProtocolDecoder):
     def __init__(self, budget: DecodingBudget) -> None:
         super().__init__(budget)
         self._replies_due: int | None = None
+        self._is_exec = False
 
     def request(self, message: Payload) -> DecodedRequest | None:
         """Decode a command or a pipeline."""
         match = _COMMAND.match(message.head)
+        self._is_exec = match is not None and match[1].upper() == b"EXEC"
         if match is None:
             self._replies_due = 1
             is_ping = message.head.upper() == b"PING\r\n"
@@ -79,7 +83,10 @@ class Redis(ProtocolDecoder):
             due = self._replies_due
             # On a shared connection, further replies may belong to an earlier exchange.
             is_complete = True if due is not None and len(replies.types) >= due else None
-        return database_outcome(b"-" in replies.types or b"!" in replies.types, is_complete)
+        may_hide_error = replies.is_complete is None and (self._replies_due != 1 or self._is_exec)
+        return database_outcome(
+            replies.has_error or (None if may_hide_error else False), is_complete
+        )
 
 
 @lru_cache(maxsize=256)
@@ -95,7 +102,9 @@ def _label(command: str, is_pipeline: bool) -> RequestLabel:
 
 def _values(message: Payload) -> _Values:
     head, offset, nested, types = message.head, 0, 0, bytearray()
+    has_error = False
     while offset < len(head):
+        has_error |= head[offset] in b"-!"
         if not nested:
             types.append(head[offset])
         line = _LINE.match(head, offset)
@@ -104,5 +113,5 @@ def _values(message: Payload) -> _Values:
         nested = max(0, nested - 1) + int(line["items"] or 0) + 2 * int(line["pairs"] or 0)
         offset = line.end() + (int(line["bytes"]) + len(b"\r\n") if line["bytes"] else 0)
     if offset < message.size and message.is_cut:
-        return _Values(bytes(types), None)
-    return _Values(bytes(types), offset == message.size and not nested)
+        return _Values(bytes(types), None, has_error)
+    return _Values(bytes(types), offset == message.size and not nested, has_error)

@@ -48,6 +48,12 @@ COMPLETE = postgres(b"C", b"SELECT 1\0")
 READY = postgres(b"Z", b"I")
 SYNC = postgres(b"S", b"")
 MYSQL_ROWS = mysql(b"\x01", 1) + mysql(bytes(500), 2)
+MYSQL_EOF, MYSQL_MORE = mysql(b"\xfe\0\0\x02\0", 3), mysql(b"\xfe\0\0\x0a\0", 3)
+MYSQL_ERROR = mysql(b"\xff\xb1\x07#70100Query execution was interrupted", 4)
+MYSQL_PROGRESS = mysql(b"\xff\xff\xff\x01\x01\x02\0\0\0\x04copy", 1)
+WIDE_COLUMNS = postgres(b"T", bytes(500))
+LONG_ERROR = postgres(b"E", b"M" + b"a" * 300 + b"\0Fint.c\0L1\0Rint4div\0\0")
+FASTCGI_LOG = struct.pack(">BBHHBx", 1, 7, 1, 500, 0) + b"a" * 500
 MYSQL_CLOSE = mysql(b"\x19" + bytes(4))
 
 
@@ -72,23 +78,55 @@ EXCHANGES = [
     (GET, b"HTTP/1.0 200 OK\r\n\r\nuntil the connection is closed", "200", False, False),
     (GET, CHUNKED + b"3e8\r\n" + b"a" * 1000 + b"\r\n", "200", False, False),
     (GET, CHUNKED + b"3e8\r\n" + b"a" * 1000 + b"\r\n0\r\n\r\n", "200", False, True),
+    (GET, CHUNKED + b"3e8\r\n" + b"a" * 1000 + b"\r\n0\r\nSum: 1\r\n\r\n", "200", False, True),
+    (GET * 2, EMPTY + b"HTTP/1.1 500 Oops\r\n\r\n", "", False, True),
     (GET, OK + LONG_HEADER + b"Content-Length: 0\r\n\r\n", "200", False, None),
     (fastcgi("/"), fastcgi_response(b"Content-type: a"), "200", False, True),
     (fastcgi("/"), fastcgi_response(b"Status: 500 Oops"), "500", True, True),
+    (fastcgi("/"), FASTCGI_LOG + fastcgi_response(b"Status: 500 Oops"), "", False, True),
+    (fastcgi("/"), fastcgi_response(LONG_HEADER + b"Status: 500 Oops"), "", False, True),
+    (fastcgi("/"), fastcgi_response(b"A: b\r\n\r\n" + bytes(500)), "200", False, True),
+    (fastcgi("/"), fastcgi_response(b"A: b\r\n\r\n" + b"a" * 500)[:-16], "200", False, False),
+    (fastcgi("/"), fastcgi_response(b"A: b")[:-5] + b"\x01" + bytes(4), "", True, True),
     (redis("GET", "a"), b"$-1\r\n", "OK", False, True),
     (redis("GET", "a"), b"-WRONGTYPE no\r\n", "error", True, True),
     (redis("GET", "a"), b"$1000\r\n" + b"-" * 1000 + b"\r\n", "OK", False, True),
     (redis("GET", "a"), b"$1000\r\n" + b"-" * 500, "OK", False, False),
     (redis("MGET", "a", "b"), b"*2\r\n$1\r\na\r\n", "OK", False, False),
     (redis("INCR", "a") * 2, b":1\r\n-ERR no\r\n", "error", True, True),
-    (SELECT, ROWS, "OK", False, False),
+    (redis("EXEC"), b"*2\r\n+OK\r\n-WRONGTYPE no\r\n", "error", True, True),
+    (redis("EXEC"), b"*101\r\n" + b"+OK\r\n" * 100 + b"-ERR no\r\n", "", False, None),
+    (redis("GET", "a") * 2, b"$500\r\n" + bytes(500) + b"\r\n-ERR no\r\n", "", False, None),
+    (redis("KEYS", "*"), b"*100\r\n" + b"$1\r\na\r\n" * 100, "OK", False, None),
+    (SELECT, ROWS, "", False, False),
+    (SELECT, WIDE_COLUMNS + postgres(b"E", b"Mtimeout\0\0") + READY, "error", True, True),
+    (SELECT, WIDE_COLUMNS + LONG_ERROR + READY, "error", True, True),
+    (SELECT, postgres(b"N", bytes(500)) + LONG_ERROR + READY, "error", True, True),
+    (SELECT, ROWS + COMPLETE + postgres(b"A", b"1234jobs\0\0") + READY, "OK", False, True),
+    (SELECT * 2, ROWS + LONG_ERROR + READY + COMPLETE + READY, "", False, True),
+    (parse("", "SELECT a") + SYNC, WIDE_COLUMNS + READY, "OK", False, True),
     (SELECT, ROWS + COMPLETE + READY, "OK", False, True),
     (SELECT, ROWS + postgres(b"E", b"Mdivision by zero\0\0") + READY, "error", True, True),
     (SELECT, postgres(b"E", b"SERROR\0\0") + READY, "error", True, True),
     (parse("", "SELECT a") + postgres(b"H", b""), postgres(b"1", b""), "OK", False, None),
     (mysql_query("DO 1"), mysql(bytes(7), 1), "OK", False, True),
     (mysql_query("DO 1"), mysql(b"\xff\x28\x04#42000", 1), "error", True, True),
-    (mysql_query("SELECT a"), MYSQL_ROWS, "OK", False, None),
+    (mysql_query("SELECT a"), MYSQL_ROWS, "", False, False),
+    (mysql_query("SELECT a"), mysql(b"\x01", 1) + MYSQL_EOF + MYSQL_ERROR, "error", True, True),
+    (mysql_query("SELECT a"), MYSQL_ROWS + MYSQL_ERROR, "error", True, True),
+    (mysql_query("SELECT a"), MYSQL_ROWS + mysql(b"\xff" + b"a" * 400, 3), "", False, False),
+    (mysql_query("SELECT a"), MYSQL_ROWS + mysql(b"\0\0\0abcd", 3), "", False, False),
+    (
+        mysql_query("SELECT a"),
+        MYSQL_ROWS + mysql(b"\xfe\0\0\x02@\0\0\0\x03abc", 3),
+        "OK",
+        False,
+        True,
+    ),
+    (mysql_query("CALL a"), MYSQL_ROWS + MYSQL_MORE, "", False, False),
+    (mysql_query("CALL a"), MYSQL_ROWS + MYSQL_MORE + mysql(bytes(7), 4), "OK", False, True),
+    (mysql_query("DO 1; DO 2"), mysql(b"\0\0\0\x0a\0\0\0", 1) + MYSQL_ERROR, "error", True, True),
+    (mysql_query("ALTER TABLE a"), MYSQL_PROGRESS + mysql(bytes(7), 2), "OK", False, True),
     (mysql_query("SELECT a"), MYSQL_ROWS + mysql(b"\xfe\0\0\x02\0", 3), "OK", False, True),
     (tls(23, 80), tls(23, 80), "", False, None),
 ]
@@ -107,6 +145,12 @@ def test_a_response_has_a_status_and_an_end(
         is_error,
         is_complete,
     )
+
+
+def test_an_error_is_seen_if_postgres_sends_ready_for_query_in_a_write_of_its_own() -> None:
+    response = captured(WIDE_COLUMNS + LONG_ERROR + READY, head_bytes=384, tail_bytes=8)
+
+    assert Connections().decode(Turn(1, 1, 0, None, captured(SELECT), response)).outcome.is_error
 
 
 @pytest.mark.parametrize(

@@ -12,6 +12,7 @@ from kvtop.collectors.requests.protocols.connections import (
     ServerEnd,
     Turn,
 )
+from kvtop.collectors.requests.records import ENDING_CAPACITY
 
 RESPONSE_HEAD_BYTES = 384
 _CONNECTION_IDS = count(1)
@@ -23,7 +24,7 @@ def http(target: str, method: str = "GET") -> bytes:
     return f"{method} {target} HTTP/1.1\r\nHost: a\r\nCookie: /{SECRET}\r\n\r\n".encode()
 
 
-def fastcgi(uri: str) -> bytes:
+def fastcgi(uri: str, **others: str) -> bytes:
     def length(text: str) -> bytes:
         return bytes([len(text)]) if len(text) < 128 else struct.pack(">I", 1 << 31 | len(text))
 
@@ -31,7 +32,9 @@ def fastcgi(uri: str) -> bytes:
         return struct.pack(">BBHHBx", 1, kind, 1, len(content), 0) + content
 
     pairs = {"REQUEST_METHOD": "GET", "CONTENT_TYPE": "", "REQUEST_URI": uri, "HTTP_X": SECRET}
-    encoded = (length(key) + length(text) + (key + text).encode() for key, text in pairs.items())
+    encoded = (
+        length(key) + length(text) + (key + text).encode() for key, text in (pairs | others).items()
+    )
     return record(1, b"\0\x01" + bytes(6)) + record(4, b"".join(encoded))
 
 
@@ -90,8 +93,8 @@ def header_field(name: str, value: str) -> bytes:
     return b"\x40" + b"".join(bytes([len(text)]) + text.encode() for text in (name, value))
 
 
-def captured(data: bytes, head_bytes: int = HEAD_BYTES) -> Payload:
-    return Payload(data[:head_bytes], len(data), data[-8:].rjust(8, b"\0"))
+def captured(data: bytes, head_bytes: int = HEAD_BYTES, tail_bytes: int = 8) -> Payload:
+    return Payload(data[:head_bytes], len(data), data[-tail_bytes:].rjust(8, b"\0"))
 
 
 class Wire:
@@ -113,7 +116,7 @@ class Wire:
         self._id += 1
         whole = before_pause = None
         if response is not None:
-            whole = captured(response + after_pause, RESPONSE_HEAD_BYTES)
+            whole = captured(response + after_pause, RESPONSE_HEAD_BYTES, ENDING_CAPACITY)
             before_pause = captured(response, RESPONSE_HEAD_BYTES) if after_pause else None
         ids = self._connection, self._id, self._id - 1
         turn = Turn(*ids, self._listener, captured(request), whole, before_pause)
