@@ -17,6 +17,10 @@ from kvtop.model.runtimes import Runtime
 from kvtop.symbols.mapped_scripts import MAPPED_SCRIPTS
 from kvtop.symbols.source_maps import ScriptFunction
 
+_COMPILED_SUFFIXES = ".ts", ".mts", ".cts", ".tsx", ".jsx"
+"""The files that loaders such as ts-node and tsx compile in memory. The script then has the path of
+its source, but other lines."""
+
 
 @lru_cache(maxsize=20_000)
 def frame_at(runtime: Runtime, location: LocationRow) -> Frame:
@@ -39,5 +43,7 @@ def _javascript_frame(location: LocationRow) -> Frame:
         return v8_builtin_frame(location.function)
     function = ScriptFunction(location.function, location.file, location.line, location.column)
     if location.column:
-        function = MAPPED_SCRIPTS.original(location.pid, function)
+        original = MAPPED_SCRIPTS.original(location.pid, function)
+        is_compiled_in_memory = original == function and function.file.endswith(_COMPILED_SUFFIXES)
+        function = function._replace(line=0) if is_compiled_in_memory else original
     return javascript_frame(function.name, function.file, function.line)
