@@ -333,6 +333,15 @@ async def test_a_search_finds_a_pasted_name(tmp_path: Path, name: str) -> None:
         assert "matched 30.0%" in await run.press("enter")
 
 
+async def test_a_search_counts_hidden_frames(tmp_path: Path) -> None:
+    state = c_program({"main save __Pyx_call": 30, "main load": 70})
+    async with flamegraph(tmp_path, state) as (run, _):
+        await run.press("slash")
+        run.app.screen.query_one(Input).value = "Pyx"
+
+        assert "matched 30.0%, with hidden frames" in await run.press("enter")
+
+
 async def test_a_look_at_the_tables_keeps_the_zoom(tmp_path: Path) -> None:
     async with flamegraph(tmp_path, c_program()) as (run, screen):
         await run.press("end", "enter", "tab", "shift+tab")

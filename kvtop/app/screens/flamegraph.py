@@ -235,6 +235,7 @@ class FlamegraphScreen(GraphScreen):
             self._held.pin([*diff.before.side.counts, *diff.after.side.counts])
             before, after = diff.drawn_sides(self.state.table)
             self.diff.hides_frames = not diff.all_frames
+            self.diff.state.set_untrimmed({} if diff.all_frames else {"": diff.after.side.counts})
             self.diff.set_sides(before, after, diff.caption)
             self.show_hints()
             return

@@ -209,6 +209,7 @@ class GraphScreen(ProfileScreen):
         trimmed = trim_groups(table, self._raw_groups[graph], all_frames)
         parts = [*caption, "all frames" if all_frames else ""]
         graph.hides_frames = not all_frames
+        graph.state.set_untrimmed({} if all_frames else self._raw_groups[graph])
         graph.set_groups(trimmed or {"": {}}, " · ".join(filter(None, parts)))
         if graph is not self.graph:
             return

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import re
 
+import pytest
+
+from kvtop.analysis.stacks.trim_stacks import trim_groups
 from kvtop.model.profile.stacks import StackTable
 from kvtop.model.profile.tree import ROOT, TreeOptions
 from kvtop.widgets.flamegraph.state import FlameState
@@ -38,3 +41,21 @@ def test_a_search_does_not_match_the_name_of_the_root() -> None:
     state.search(re.compile("all"))
 
     assert state.matched_weight() == 0
+
+
+@pytest.mark.parametrize("inverted", [False, True])
+def test_a_search_counts_hidden_frames_once(inverted: bool) -> None:
+    state = FlameState(StackTable(), TreeOptions(inverted))
+    counts = {
+        stack(state.table, "load", "k:do_syscall_64"): 1,
+        stack(state.table, "save", "k:do_syscall_64"): 2,
+        stack(state.table, "syscall", "k:do_syscall_64"): 4,
+        stack(state.table, "save"): 8,
+    }
+    state.set_untrimmed({"": counts})
+    state.set_groups(trim_groups(state.table, {"": counts}))
+
+    state.search(re.compile("syscall"))
+
+    assert state.matched_weight() == 7
+    assert [state.matched_weight(node) for node in state.tree.children(ROOT)] == [1, 2, 4]
