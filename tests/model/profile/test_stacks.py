@@ -87,6 +87,8 @@ def test_the_table_stays_bounded_over_a_long_run() -> None:
 
 
 COMPLETE = [
+    ("[unknown]", "[unknown]", "runtime.main", "main.main"),
+    ("[unknown]", "[unknown]", "runtime.goexit.abi0", "main.work"),
     ("[unknown]", "[unknown]", "__libc_start_call_main", "main"),
     ("_start", "__libc_start_main", "main"),
     ("__libc_start_call_main", "heavy"),
