@@ -17,9 +17,7 @@ from math import isfinite
 from pathlib import Path
 from typing import NamedTuple
 
-from kvtop.config.units import COUNTS, Units
-from kvtop.config.units import UNIT_BYTES as UNIT_BYTES
-from kvtop.config.units import UNIT_SECONDS as UNIT_SECONDS
+from kvtop.config.units import COUNTS, UNIT_BYTES, UNIT_SECONDS, Units
 from kvtop.util.formatting import address_text
 from kvtop.util.user_regex import PatternError, UserPattern
 

@@ -24,7 +24,7 @@ from kvtop.commands.diff.json_output import write_json
 from kvtop.commands.diff.model import Selection
 from kvtop.commands.diff.text import comparison_blocks, rate_unit, verdict_text
 from kvtop.config.settings import UsageError
-from kvtop.config.values import InvalidValue, integer, number
+from kvtop.config.values import InvalidValue, integer, seconds
 from kvtop.formats.detect import INPUT_FORMATS_HELP
 from kvtop.formats.read import STDIN
 from kvtop.formats.svg.diff import DiffMeta, Rates, write_svg_diff
@@ -113,7 +113,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     add(
         "--skip",
-        type=number(0, 1e9),
+        type=seconds(0, 1e9),
         default=0.0,
         metavar="SECONDS",
         help="ignore the start of each run",

@@ -6,7 +6,8 @@ from msgspec import Struct
 
 from kvtop.commands.diff.functions import Attribution
 from kvtop.commands.diff.model import RUN_TIME
-from kvtop.config.values import UNIT_SECONDS, parse_comparison
+from kvtop.config.units import UNIT_SECONDS
+from kvtop.config.values import parse_comparison
 from kvtop.util.user_regex import Pattern, PatternError, smart_case_pattern
 
 _EXAMPLES = "for example 'time>10%', 'time>0.5s', 'cpu/op>5%', 'ops/s<-5%' or 'self:REGEX>2pp'"

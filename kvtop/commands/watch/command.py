@@ -59,7 +59,7 @@ from kvtop.config.settings import (
     load,
     log_path,
 )
-from kvtop.config.values import duration, storage_size
+from kvtop.config.values import duration, storage_size, user_path
 from kvtop.diagnosis.model import Finding, Kind
 from kvtop.formats.recording.files import RecordingFiles
 from kvtop.linux.output_files import (
@@ -149,7 +149,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add(
         "--output-dir",
         dest="directory",
-        type=Path,
+        type=user_path,
         metavar="DIR",
         help="data directory (default: /var/lib/kvtop for root, else ~/.local/state/kvtop/watch)",
     )

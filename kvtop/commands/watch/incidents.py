@@ -18,7 +18,8 @@ from kvtop.analysis.cluster.health import assess_cluster
 from kvtop.analysis.rates import combined_rate, cpu_cores
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
-from kvtop.config.values import UNIT_BYTES, UNIT_SECONDS, parse_comparison
+from kvtop.config.units import UNIT_BYTES, UNIT_SECONDS
+from kvtop.config.values import parse_comparison
 from kvtop.model.events import MarkerKind, ServedRequests
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.profile.series import Series
@@ -157,20 +158,19 @@ class WatchedMetric(Struct, frozen=True):
     """The reader for a condition with ``<``, or None if a low value cannot be an incident."""
 
 
-_LATENCY_UNITS = {unit: UNIT_SECONDS[unit] for unit in ("us", "µs", "ms", "s")}
 _LATENCY_CAUSES = "requests", "cpu-wait"
 
 
 def _percentile(series: Callable[[RunState], Series]) -> WatchedMetric:
     highest, lowest = _latency(series, max), _latency(series, min)
-    return WatchedMetric(_LATENCY_UNITS, highest, _LATENCY_CAUSES, read_lowest=lowest)
+    return WatchedMetric(UNIT_SECONDS, highest, _LATENCY_CAUSES, read_lowest=lowest)
 
 
 METRICS = {
     "p50": _percentile(lambda state: state.throughput.p50),
     "p99": _percentile(lambda state: state.throughput.p99),
     "p99.9": _percentile(lambda state: state.throughput.p999),
-    "request": WatchedMetric(_LATENCY_UNITS, _slowest_request, _LATENCY_CAUSES),
+    "request": WatchedMetric(UNIT_SECONDS, _slowest_request, _LATENCY_CAUSES),
     "errors": WatchedMetric({"": 1.0, "/s": 1.0}, _error_rate, _LATENCY_CAUSES),
     "cpu": WatchedMetric({"%": 1.0}, _cpu, ("cpu",), read_lowest=_cpu),
     "cpu-wait": WatchedMetric({"%": 1.0}, _cpu_wait, ("cpu-wait",)),

@@ -15,7 +15,8 @@ from urllib.parse import unquote
 
 from msgspec import Struct
 
-from kvtop.config.values import MAX_PORT, UNIT_SECONDS, InvalidValue, duration, time_of_day
+from kvtop.config.units import UNIT_SECONDS
+from kvtop.config.values import MAX_PORT, InvalidValue, duration, time_of_day
 from kvtop.fleet.clickhouse.errors import StoreError
 from kvtop.util import redact
 

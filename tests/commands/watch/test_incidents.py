@@ -200,3 +200,8 @@ def test_one_fast_second_meets_a_lower_limit_on_a_percentile() -> None:
 def test_a_lower_limit_that_cannot_mean_an_incident_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match=r"only works with >|never be met"):
         parse_condition(text)
+
+
+@pytest.mark.parametrize(("text", "limit"), [("p99>1min", 60), ("memory>2g", 2e9)])
+def test_a_limit_takes_the_units_of_the_options(text: str, limit: float) -> None:
+    assert parse_condition(text).limit == limit

@@ -12,7 +12,8 @@ from pathlib import Path
 
 from kvtop.commands.store.bench.benchmark import CLUSTER, Suite
 from kvtop.config.settings import UsageError
-from kvtop.config.values import number
+from kvtop.config.units import PERCENT
+from kvtop.config.values import number, user_path
 from kvtop.linux.output_files import unused_path, write_new_file
 from kvtop.report.blocks import Item, Items
 from kvtop.report.text import print_blocks
@@ -41,14 +42,16 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     add("names", nargs="*", metavar="NAME", help="benchmark, group or glob (default: all)")
     add("--list", action="store_true", help="list the benchmarks")
-    add("--baseline", type=Path, metavar="FILE", help="compare with this pyperf result")
+    add("--baseline", type=user_path, metavar="FILE", help="compare with this pyperf result")
     add(
         "--fail-on",
-        type=number(0, 1e6),
+        type=number(0, 1e6, PERCENT),
         metavar="PERCENT",
         help="with --baseline: exit with 1 on a significant slowdown of more than this",
     )
-    add("--profile", type=Path, metavar="DIR", help="also save a recording and flamegraph here")
+    add(
+        "--profile", type=user_path, metavar="DIR", help="also save a recording and flamegraph here"
+    )
 
 
 def run(arguments: argparse.Namespace, suite: Suite = CLUSTER) -> int:
