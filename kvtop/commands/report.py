@@ -12,6 +12,7 @@ from kvtop.cli.inputs import add_input_arguments, load_input, reject_filters_of_
 from kvtop.cli.loader import is_directory
 from kvtop.cli.outputs import add_output_arguments, formats_by_path, write_files
 from kvtop.cli.streams import STDOUT
+from kvtop.config.settings import UsageError
 from kvtop.formats.detect import INPUT_FORMATS_HELP
 from kvtop.formats.model import RecordedProfile
 from kvtop.formats.read import STDIN
@@ -64,6 +65,8 @@ def _named_after_input(arguments: argparse.Namespace) -> str:
         stem = Path(name).resolve().name or "watch"
     else:
         stem = name.removesuffix(Path(name).suffix)
+    if stem + suffix == name:
+        raise UsageError("the report would have the same name as the input; use -o FILE.")
     return str(unused_path(Path(stem), suffix))
 
 
