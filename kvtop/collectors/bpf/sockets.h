@@ -359,7 +359,8 @@ int syscall_exit(struct bpf_raw_tracepoint_args *context)
 	default:
 		return 0;
 	}
-	if (is_read && bytes == -EAGAIN)
+	// A 32-bit program numbers its system calls differently.
+	if ((is_read && bytes == -EAGAIN) || IS_32_BIT(bpf_get_current_task_btf()))
 		return 0;
 	struct sock *sk = socket_of_descriptor(BPF_CORE_READ(registers, ARGUMENT_1));
 	if (sk && bytes > 0)

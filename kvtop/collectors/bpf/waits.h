@@ -377,6 +377,8 @@ static __always_inline bool wakes_on_purpose(struct task_struct *waker, void *co
 // Returns whether the waker releases a lock or sends a signal, as opposed to sending data.
 static __always_inline bool is_synchronizing(struct task_struct *waker)
 {
+	if (IS_32_BIT(waker))
+		return 0;
 	switch (user_registers(waker)->SYSCALL_NUMBER) {
 	case __NR_futex:
 	case __NR_semop:
