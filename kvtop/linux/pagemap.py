@@ -11,8 +11,10 @@ import os
 import re
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from io import FileIO
 from operator import attrgetter
+from typing import NamedTuple
 
 from kvtop.linux.credentials import CAP_SYS_ADMIN, without_capabilities
 from kvtop.linux.procfs import Memory, live_task
@@ -31,6 +33,20 @@ _IS_PRESENT = bytes(byte >> 7 for byte in range(256))
 """A `bytes.translate` table that maps the top byte of a pagemap entry to its "page present" bit."""
 _PRESENT_PAGES = re.compile(rb"\x01\x01*")  # Unlike \x01+, this is searched for as a literal.
 _STOP = attrgetter("stop")
+_PRESENT, _FILE_OR_SHMEM, _EXCLUSIVE = 0x80, 0x20, 0x01
+"""Bits in the top byte of a pagemap entry."""
+_PAGES_SAMPLED = 2000
+"""This gives a share to about 1% if most pages are resident, and takes a few milliseconds."""
+
+
+class PageSample(NamedTuple):
+    """Counts of sampled pages. Each includes the next."""
+
+    resident: int
+    shared: int
+    """The pages that another process maps too."""
+    inherited: int
+    """The shared pages that are anonymous, and so come from fork(2)."""
 
 
 class PageMap(FileIO):
@@ -61,6 +77,22 @@ class PageMap(FileIO):
             )
             for run in _PRESENT_PAGES.finditer(pages)
         ]
+
+    def sample(self, mappings: Iterable[range]) -> PageSample:
+        """Examine evenly spaced pages of the mappings."""
+        parts = list(_parts_within_limit(mappings))
+        step = sum(map(len, parts)) // _PAGES_SAMPLED + _PAGE_BYTES
+        entries, skipped = bytearray(), 0
+        for part in parts:
+            for address in part[skipped::step]:
+                with suppress(OSError, OverflowError):
+                    offset = address // _PAGE_BYTES * _ENTRY_BYTES
+                    entries += os.pread(self.fileno(), _ENTRY_BYTES, offset)[-1:]
+            skipped = (skipped - len(part)) % step
+        resident = [flags for flags in entries if flags & _PRESENT]
+        shared = [flags for flags in resident if not flags & _EXCLUSIVE]
+        inherited = sum(not flags & _FILE_OR_SHMEM for flags in shared)
+        return PageSample(len(resident), len(shared), inherited)
 
     def scan(self, mappings: Iterable[range]) -> Iterator[list[range]]:
         """Scan the mappings in chunks, and yield a list of resident address ranges for each chunk.

@@ -24,7 +24,7 @@ from kvtop.collectors.proc.growth import GrowthWatch
 from kvtop.collectors.proc.machine import MachineMonitor
 from kvtop.collectors.proc.overhead import OverheadMeter
 from kvtop.collectors.proc.process import CountStarted, ProcessMonitor
-from kvtop.collectors.proc.shared_memory import SharedMemory
+from kvtop.collectors.proc.shared_memory import Shared, SharedMemory
 from kvtop.collectors.proc.sockets import Sockets
 from kvtop.collectors.proc.threads import ThreadMonitor
 from kvtop.collectors.quiet_threads import SECONDS_BETWEEN_READINGS
@@ -247,7 +247,7 @@ class ActivityCollector(StatusReporter):
         for target in self._targets:
             if (stat := read_stat(target.pid)) is not None:
                 self._latest_stats[target.pid] = stat
-        shared = self._shared_memory.poll(list(self._latest_stats.values()))
+        shared = self._shared_memory.poll(self._latest_stats.values())
         for target in self._targets:
             if (stat := self._latest_stats.get(target.pid)) is None:
                 continue
@@ -261,7 +261,7 @@ class ActivityCollector(StatusReporter):
             cpu = _cpu_percent(previous_stats.get(target.pid), stat, interval)
             status = FROZEN if process and not cpu and is_frozen(target.pid) else stat.state
             usage = ProcessUsage(now, target.label, target.pid, cpu, stat.rss, stat.threads, status)
-            emit(replace(usage, shared_bytes=shared.get(target.pid, 0)))
+            emit(replace(usage, shared_bytes=shared.get(target.pid, Shared()).total))
         overhead = self._overhead_meter.read(now, self._latest_stats)
         if overhead is not None:
             emit(overhead)

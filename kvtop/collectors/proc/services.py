@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from kvtop.collectors.proc.process_log import ProcessLog
 from kvtop.collectors.proc.process_table import ProcessTable, ResourceUse
+from kvtop.collectors.proc.shared_memory import Shared, SharedMemory
 from kvtop.collectors.proc.tcp_bytes import TcpBytes
 from kvtop.linux.cgroups import CgroupDirectory, most_limited_cpu_cgroup, read_cpu_limit
 from kvtop.linux.helpers import helper_pids
@@ -35,6 +36,8 @@ _MAX_THREADS_READ = 500
 _MIN_TRAFFIC_FOR_SOCKETS = 100e3
 """The machine's network traffic, in bytes per second, below which listing all sockets is not
 worthwhile."""
+_MIN_BYTES_FOR_SHARING = 2 << 20
+"""A process with less private memory than this is not checked for pages that it shares."""
 _MAX_REMEMBERED_CHILDREN = 50_000
 _UNWRITTEN_KIB = re.compile(r"^(?:Dirty|Writeback):\s+(\d+)", re.MULTILINE)
 
@@ -55,6 +58,7 @@ class ServiceMeter:
         machine."""
         self.finder = ServiceFinder()
         self.tcp = TcpBytes()
+        self._shared_memory = SharedMemory()
         self._scans = 0
         self._latest: dict[int, ServiceActivity] = {}
         self._service_of_child: dict[int, int] = {}
@@ -118,9 +122,17 @@ class ServiceMeter:
         started, brief_pids = self._read_log(main_pids)
         written = disk_writes(work, self._bytes_for_disks(machine))
 
+        shared = self._shared_memory.poll(
+            process.stat
+            for service in services
+            if len(service.pids) > 1
+            for process in map(self.table.processes.__getitem__, service.pids)
+            if process.private_memory >= _MIN_BYTES_FOR_SHARING
+        )
+
         activities = {}
         for service in services:
-            activity = self._at_rest(service)
+            activity = self._at_rest(service, shared)
             ran = [pid for pid in service.pids if pid in work]
             if ran or service.pid in started or service.pid in brief_pids:
                 total = ResourceUse(*map(sum, zip(*(work[pid] for pid in ran), strict=True)))
@@ -152,9 +164,12 @@ class ServiceMeter:
             return inf
         return machine.disk_write_rate * machine.interval + max(0, self._unwritten_bytes - before)
 
-    def _at_rest(self, service: Service) -> ServiceActivity:
+    def _at_rest(self, service: Service, shared: Mapping[int, Shared]) -> ServiceActivity:
         members = [self.table.processes[pid] for pid in service.pids]
-        private = sum(member.private_memory for member in members)
+        private = sum(
+            max(0, member.private_memory - shared.get(member.stat.pid, Shared()).anonymous)
+            for member in members
+        )
         memory = private + max(member.stat.rss - member.private_memory for member in members)
         has_io = any(member.has_io for member in members)
         old = self._latest.get(service.pid)

@@ -43,7 +43,7 @@ class ServiceActivity(Struct, frozen=True):
     """Estimated resident bytes: ``private_memory``, plus the largest amount of shared and
     file-backed memory in any one process."""
     private_memory: int = 0
-    """The part of ``memory`` that is neither shared nor backed by files."""
+    """The part of ``memory`` that is anonymous. A page that forks share counts once."""
     has_io: bool = True
     """Whether kvtop's user may see the service's disk I/O and sockets."""
     cpu_cores: float = 0.0

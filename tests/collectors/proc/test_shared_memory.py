@@ -6,9 +6,12 @@ import sys
 
 import pytest
 
-from kvtop.collectors.proc.shared_memory import SharedMemory
+from kvtop.collectors.proc import shared_memory
+from kvtop.collectors.proc.services import ServiceMeter
+from kvtop.collectors.proc.shared_memory import MAX_RSS, SharedMemory
 from kvtop.linux.process_tree import children_of
 from kvtop.linux.procfs import read_stat
+from kvtop.model.events import MachineActivity, Service
 from tests.collectors.helpers import processes, read_line, until
 
 MEGABYTES = 100
@@ -16,20 +19,38 @@ FORKS = f"""
 import os, sys
 data = b"x" * ({MEGABYTES} << 20)
 if os.fork() and os.fork():
+    open("/proc/self/comm", "w").write("master")
     print(flush=True)
 sys.stdin.read()
 """
 
 
 @pytest.mark.live
-async def test_the_pages_that_forks_share_count_once() -> None:
+@pytest.mark.parametrize("max_rss", [MAX_RSS, 0], ids=["counted", "sampled"])
+async def test_the_pages_that_forks_share_count_once(
+    monkeypatch: pytest.MonkeyPatch, max_rss: int
+) -> None:
+    monkeypatch.setattr(shared_memory, "MAX_RSS", max_rss)
     with processes((sys.executable, "-c", FORKS)) as (parent,):
         read_line(parent)
         stats = list(filter(None, map(read_stat, (parent.pid, *children_of(parent.pid)))))
         memory = SharedMemory()
-        await until(lambda: memory.poll(stats))
+        await until(lambda: memory.poll(stats)[parent.pid].total)
         shared = memory.poll(stats)
 
     assert len(stats) == 3
-    total = sum(stat.rss - shared[stat.pid] for stat in stats)
+    total = sum(stat.rss - shared[stat.pid].total for stat in stats)
     assert total / 2**20 == pytest.approx(MEGABYTES, abs=20)
+
+
+@pytest.mark.live
+def test_the_memory_of_a_service_counts_shared_pages_once() -> None:
+    with processes((sys.executable, "-c", FORKS)) as (parent,):
+        read_line(parent)
+        meter = ServiceMeter()
+        meter.begin()
+        service = Service("forks", parent.pid, (parent.pid, *children_of(parent.pid)))
+        (activity,) = meter._measure((service,), MachineActivity(1.0, 1.0, 0.0, 2)).values()
+
+    assert len(service.pids) == 3
+    assert activity.memory / 2**20 == pytest.approx(MEGABYTES, abs=25)
