@@ -30,6 +30,7 @@ _PERF_SAMPLE_TIME = 1 << 2
 _PERF_SAMPLE_RAW = 1 << 10
 _PERF_SAMPLE_REGS_USER = 1 << 12
 _PERF_SAMPLE_STACK_USER = 1 << 13
+_INHERIT = 1 << 1
 _EXCLUDE_KERNEL = 1 << 5
 _USE_CLOCKID = 1 << 25
 _CLOCK_MONOTONIC = 1
@@ -108,6 +109,15 @@ def open_event(tid: int, period_seconds: float) -> int:
         return _open_event(tid, period_seconds, flags=_USE_CLOCKID)
     except PermissionError:
         return _open_event(tid, period_seconds, flags=_USE_CLOCKID | _EXCLUDE_KERNEL)
+
+
+def open_tracepoint_counter(tracepoint_id: int, tid: int, cpu: int) -> int:
+    """Open a perf event that only counts a tracepoint, also in new threads and children.
+
+    A ``tid`` or ``cpu`` of -1 means any thread or any CPU. Raises OSError.
+    """
+    attr = _ATTR.pack(_PERF_TYPE_TRACEPOINT, _ATTR.size, tracepoint_id, 0, 0, 0, _INHERIT, *[0] * 8)
+    return _perf_event_open(attr, tid, cpu)
 
 
 def open_tracepoint(tracepoint_id: int, condition: str) -> Iterator[int]:

@@ -2,12 +2,16 @@
 
 A call is counted when it returns (raw_syscalls:sys_exit), and is timed from the same thread's
 raw_syscalls:sys_enter. A call that never returns, such as exit_group, is not counted.
+
+Tracing makes a cheap call several times slower, so a burst of tracing cannot be extrapolated. While
+tracing is part-time, a counter gives the number of calls, and the bursts only divide it among rows.
 """
 
 from __future__ import annotations
 
 import errno
 import time
+from collections import Counter
 from collections.abc import Sequence
 from functools import cache, lru_cache
 from io import FileIO
@@ -16,9 +20,10 @@ from typing import ClassVar
 
 from msgspec import Struct
 
-from kvtop.collectors.perf.trace import GAP, TraceEvent
+from kvtop.collectors.perf.trace import GAP, TraceEvent, TraceStream
 from kvtop.collectors.proc.sockets import Sockets
 from kvtop.collectors.trace.base import RollingTotals, TracepointCollector
+from kvtop.collectors.trace.counter import SyscallCounter
 from kvtop.collectors.trace.tracepoints import TracepointError, TracepointFormat, read_formats
 from kvtop.linux import gateway
 from kvtop.linux.procfs import live_task, proc_link
@@ -35,6 +40,8 @@ _MAX_ROWS_BY_FILE = 3000
 _MAX_ROWS_BY_THREAD = 20_000
 """Beyond this many rows in one time slice, system calls are no longer split by thread.
 `_MAX_ROWS_BY_FILE` does the same for files."""
+_MIN_CALLS_OF_SLOWED_THREAD = 100
+"""A thread with fewer traced calls in a time slice was hardly slowed down by the tracing."""
 _MAX_ERRNO = 4095
 
 
@@ -107,6 +114,8 @@ class Syscalls(TracepointCollector):
         """Each thread's current system call, by TID: (start in ns, number, first argument)."""
         self._names = names()
         self._files = OpenFiles()
+        self._recorded_pids: tuple[int, ...] = ()
+        self._counter: SyscallCounter | None = None
 
     def prepare(self, formats: dict[str, TracepointFormat]) -> None:
         """Look up the fields of the entry and exit tracepoints."""
@@ -115,8 +124,46 @@ class Syscalls(TracepointCollector):
         self._enter = enter.reader("id", "args")
         self._exit = leave.reader("id", "ret")
 
+    def record(self, pids: tuple[int, ...]) -> TraceStream:
+        """Create a stream that records these processes."""
+        self._recorded_pids = pids
+        return super().record(pids)
+
+    def on_stream_end(self) -> None:
+        """Stop counting."""
+        if self._counter is not None:
+            self._counter.close()
+            self._counter = None
+
+    def end_slice(self, seconds_recorded: float, seconds: float) -> None:
+        """End a time slice, after correcting its counts if it was traced only in bursts."""
+        rate = None if self._counter is None else self._counter.read_rate()
+        if rate is not None and seconds_recorded < seconds:
+            self._scale_to(rate * seconds_recorded)
+        if not self._is_part_time:
+            self.on_stream_end()
+        super().end_slice(seconds_recorded, seconds)
+
+    @property
+    def _is_part_time(self) -> bool:
+        return self._stream is not None and self._stream.timer.is_part_time
+
+    def _scale_to(self, calls: float) -> None:
+        """Scale the rows of the threads that tracing slowed, so that all add up to ``calls``."""
+        by_thread = Counter[int]()
+        for key, totals in self._totals.items():
+            by_thread[key.tid] += totals.count
+        slowed = {tid: n for tid, n in by_thread.items() if n >= _MIN_CALLS_OF_SLOWED_THREAD}
+        traced = sum(slowed.values())
+        remaining = calls - (by_thread.total() - traced)
+        for key, totals in self._totals.items():
+            if key.tid in slowed and remaining > 0:
+                totals.scale_count(remaining / traced)
+
     def take(self, events: list[TraceEvent]) -> None:
         """Match each exit with its thread's entry, and count the call."""
+        if self._counter is None and self._is_part_time:
+            self._counter = SyscallCounter(self._exit_id, self._recorded_pids)
         pending, enter_id, exit_id = self._pending, self._enter_id, self._exit_id
         for time_ns, kind, pid, tid, raw in events:
             if kind == enter_id and len(raw) >= self._enter.size:

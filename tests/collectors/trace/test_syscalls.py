@@ -21,7 +21,7 @@ from kvtop.collectors.trace.tracepoints import Field, TracepointFormat
 from kvtop.linux.syscall_names import names
 from kvtop.model.events import Event
 from kvtop.model.events.trace import SyscallRow, TraceReading
-from tests.collectors.helpers import of_kind, processes, running, send_line, until
+from tests.collectors.helpers import of_kind, processes, read_line, running, send_line, until
 from tests.environment import TRACEPOINTS, needs
 
 ENTER, EXIT = 443, 442
@@ -201,3 +201,40 @@ async def test_a_flood_of_calls_is_recorded_in_bursts_and_loses_nothing() -> Non
     coverage = of_kind(events, TraceReading)[-1].coverage
     assert coverage.share < 0.5
     assert not coverage.lost
+
+
+COUNTED_FLOOD = """
+import os, sys, threading, time
+calls = 0
+def flood():
+    global calls
+    while True:
+        for _ in range(1000):
+            os.getppid()
+        calls += 1000
+threading.Thread(target=flood, daemon=True).start()
+for _ in sys.stdin:
+    print(calls, time.monotonic(), flush=True)
+"""
+
+
+@pytest.mark.live
+@pytest.mark.slow
+@needs(TRACEPOINTS)
+async def test_the_rate_of_a_flood_is_the_programs_own_although_bursts_slow_it() -> None:
+    events: list[Event] = []
+    with processes([sys.executable, "-c", COUNTED_FLOOD]) as (program,):
+
+        def progress() -> list[float]:
+            send_line(program, b"")
+            return list(map(float, read_line(program).split()))
+
+        async with running(Syscalls([program.pid]), events.append):
+            calls_before, began = progress()
+            await until(lambda: len(of_kind(events, TraceReading)) >= 4)
+            calls, ended = progress()
+
+    reading = of_kind(events, TraceReading)[-1]
+    counted = sum(row.calls.count for row in reading.rows if isinstance(row, SyscallRow))
+    own_rate = (calls - calls_before) / (ended - began)
+    assert reading.coverage.per_second(counted) == pytest.approx(own_rate, rel=0.5)
