@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import signal
 import subprocess
 import threading
@@ -19,6 +20,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from kvtop.symbols.elf import ElfError, ElfFile, SymbolTable, symbol_table
+from kvtop.util.loopback import is_loopback_host
 from kvtop.util.process import die_with_parent
 from kvtop.util.sanitize import safe_text
 
@@ -27,6 +29,9 @@ _download_lock = threading.Lock()
 _MAX_FETCHES = 500
 """Maximum number of debug files to download per run. A target can load any number of libraries,
 each with a new build ID."""
+_PLAIN_SERVER = re.compile(
+    r"(?!https:|file:)(?:\w++://)?+(?:[^/@]*+@)*+(?P<host>\[[^]]*+\]|[^/:]*+)", re.IGNORECASE
+)
 _DEFAULT_LIMITS = {"DEBUGINFOD_MAXSIZE": str(1 << 30), "DEBUGINFOD_MAXTIME": "300"}
 """Default size (bytes) and time (seconds) limits per download. The user's environment overrides
 them."""
@@ -89,6 +94,18 @@ def _warn_once(reason: str) -> None:
         _log.warning("cannot download debug symbols: %s", reason)
 
 
+def usable_urls() -> str:
+    """Return DEBUGINFOD_URLS without the servers that would get credentials in plain text."""
+    has_headers = bool(os.environ.get("DEBUGINFOD_HEADERS_FILE"))
+
+    def is_safe(url: str) -> bool:
+        server = _PLAIN_SERVER.match(url)
+        has_credentials = has_headers or "@" in url
+        return not has_credentials or server is None or is_loopback_host(server["host"])
+
+    return " ".join(filter(is_safe, os.environ.get("DEBUGINFOD_URLS", "").split()))
+
+
 def _run_debuginfod_find(build_id: str) -> Path:
     """Return the cached file. Raises OSError if no server has it, or debuginfod-find is missing."""
     result = subprocess.run(
@@ -96,7 +113,7 @@ def _run_debuginfod_find(build_id: str) -> Path:
         capture_output=True,
         text=True,
         check=False,
-        env=_DEFAULT_LIMITS | dict(os.environ),
+        env=_DEFAULT_LIMITS | dict(os.environ) | {"DEBUGINFOD_URLS": usable_urls()},
         preexec_fn=partial(die_with_parent, os.getpid(), signal.SIGKILL),
     )
     if result.returncode:

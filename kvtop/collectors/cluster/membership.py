@@ -34,6 +34,7 @@ from kvtop.linux.process_owner import FirstOwners, user_of
 from kvtop.linux.procfs import all_pids, process_exists, read_stat
 from kvtop.model.events import NodeState, Role
 from kvtop.util.http_client import Token
+from kvtop.util.loopback import is_loopback_host
 
 _MAX_NAMES = 4 * MAX_MEMBERS
 """Maximum number of member names in one run. A hostile member could list new ones in every
@@ -103,9 +104,8 @@ class Membership:
             has_tls = scheme == "https" or (not scheme and bool(self.certificates))
             member = Member(self.description)
             member.is_named_by_user = True
-            member.set_address(
-                Address(host, port, self._tls if has_tls else None, token=self._token)
-            )
+            token = self._token if has_tls or is_loopback_host(host) else None
+            member.set_address(Address(host, port, self._tls if has_tls else None, token=token))
             added.append(member)
         await asyncio.gather(*map(_first_reading, added), *map(_locate, added))
         listed = [

@@ -24,6 +24,7 @@ from kvtop.collectors.cluster.local_ports import open_socket_to
 from kvtop.model.events import Role
 from kvtop.util.formatting import address_text
 from kvtop.util.http_client import HttpConnection, HttpError, Response, TimedOutError, Token
+from kvtop.util.loopback import is_loopback_host
 
 TIMEOUT_SECONDS = 5.0
 """Timeout for a request to a member. A CPU-starved etcd needs seconds for its metrics."""
@@ -51,7 +52,7 @@ class Address(Struct, frozen=True):
     """The PID that must own this loopback port, or 0 if any process may."""
     token: Token | None = None
     """The access token to send. It is set only if the user gave the address, or if the server must
-    present a certificate from the user's CA.
+    present a certificate from the user's CA. Without TLS, the address must be on loopback.
     """
 
     def __str__(self) -> str:
@@ -82,6 +83,8 @@ def token_advice(description: Description, address: Address) -> str:
     variable = description.settings.token.variable
     if address.token is not None:
         return f"check the rights of {variable}"
+    if address.tls is None and not is_loopback_host(address.host):
+        return f"give an https:// address, because {variable} is sent to other hosts only with TLS"
     store = description.path.stem if description.is_shipped else description.path.name
     return f"set {variable}, and give --cluster {store} with --endpoints or --cacert"
 

@@ -35,6 +35,7 @@ from kvtop.fleet.clickhouse.errors import (
 from kvtop.util import budget, redact
 from kvtop.util.bounded_decoders import load_json
 from kvtop.util.http_fetch import ResponseTooLargeError, StatusError, fetch
+from kvtop.util.loopback import is_loopback_host
 from kvtop.util.sanitize import safe_text
 
 USER_VARIABLE = "KVTOP_CLICKHOUSE_USER"
@@ -143,6 +144,16 @@ class ClickHouseClient(Struct, frozen=True):
     timeout: float
     """The seconds that one statement may take."""
     max_response_bytes: int | None = None
+
+    def __post_init__(self) -> None:
+        if self.address.uses_tls or not self.credentials.password:
+            return
+        for server in self.address.servers:
+            if not is_loopback_host(server.rpartition(":")[0]):
+                raise StoreError(
+                    f"the password would go to {server} in plain text; use clickhouses:// for TLS, "
+                    "or a tunnel on 127.0.0.1."
+                )
 
     @property
     def name(self) -> str:
