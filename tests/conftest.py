@@ -19,6 +19,7 @@ from kvtop.collectors.perf import errors
 from kvtop.linux import gateway, permission_hints, scans, scheduling
 from kvtop.linux.permissions import Permissions
 from kvtop.symbols.source_permissions import NAMED_FILES
+from kvtop.util import redact
 from kvtop.util.token_bucket import TokenBucket
 from tests.unmarked import is_unmarked
 
@@ -93,7 +94,10 @@ def without_users_settings(tmp_path_factory: pytest.TempPathFactory) -> None:
 
 @pytest.fixture(autouse=True)
 def fresh_process(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Reset kvtop's global state: the files that targets have named, and the /proc scan budget."""
+    """Reset kvtop's global state: named files, learned secrets, and the /proc scan budget."""
+    monkeypatch.setattr(redact, "_learned", ())
+    monkeypatch.setattr(redact, "_distinctive", ())
+    redact._redacted_text.cache_clear()
     monkeypatch.setattr(NAMED_FILES, "_contexts", {})
     monkeypatch.setattr(NAMED_FILES, "_from_unknown", set())
     monkeypatch.setattr(scans, "_budget", TokenBucket(scans._CPU_SHARE, scans._BURST_CPU_SECONDS))

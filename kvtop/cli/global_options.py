@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 
 from kvtop.cli.file_guard import check_run
@@ -16,7 +17,8 @@ def apply_global_options(config: Config) -> None:
     """
     check_run(config)
     redact.set_enabled(not config.no_redact)
-    redact.set_command(config.command)
+    redact.learn(redact.secrets_of_environment(os.environ))
+    redact.learn(redact.secret_values(config.command))
     if config.debug is not None:
         from kvtop.session import debug_log  # Slow to import, and seldom needed.
 

@@ -389,7 +389,8 @@ class Command:
             texts = self._lines(data)
             now = time.monotonic()
             for text in texts[-_MAX_LINES_PER_READ:]:
-                emit(LogLine(now, self.name, "info", safe_text(self._redact(text))))
+                shown = safe_text(self._redact(text))
+                emit(LogLine(now, self.name, "info", shown, is_output=True))
             if len(texts) > _MAX_LINES_PER_READ:
                 text = f"{len(texts) - _MAX_LINES_PER_READ:,} more lines omitted"
                 emit(LogLine(now, self.name, "debug", text))

@@ -2,7 +2,7 @@
 
 kvtop follows a target's calls into servers that nobody asked it to profile, and root may hand the
 result to the target's owner. So whatever is read from such a server passes through this module
-before it becomes an event, and no output needs a filter of its own.
+before it becomes an event. Secrets are a separate matter: see `kvtop.model.text_filter`.
 
 A process is private unless it is known to have the targets' owner. For a private process, a run
 keeps the name and PID, times, counters and thread states, and the names and locations of functions.

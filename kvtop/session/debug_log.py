@@ -133,7 +133,7 @@ def log_event(event: Event) -> None:
             _log.info("targets: %s", names or "none")
         case Marker():
             _log.info("%s: %s", event.kind, event.text)
-        case LogLine() if event.level in ("warning", "error"):
+        case LogLine() if event.level in ("warning", "error") and not event.is_output:
             level = logging.ERROR if event.level == "error" else logging.WARNING
             _log.log(level, "%s: %s", event.source, event.text)
         case _:

@@ -17,7 +17,15 @@ from msgspec.structs import replace
 from kvtop.linux import gateway
 from kvtop.linux.permission_hints import other_processes_hint, permission_hint
 from kvtop.linux.permissions import may_profile
-from kvtop.linux.procfs import arguments, descendants, live_task, proc_link, proc_text, read_stat
+from kvtop.linux.procfs import (
+    arguments,
+    descendants,
+    environment,
+    live_task,
+    proc_link,
+    proc_text,
+    read_stat,
+)
 from kvtop.model.events import Role, Target
 from kvtop.symbols.perf_map import has_perf_map
 from kvtop.util import redact
@@ -108,6 +116,7 @@ def target_of(pid: int) -> Target:
             f"{permission_hint()}, or attach to a process of your own"
         )
     support = python_support(pid)
+    redact.learn(redact.secrets_of_environment(environment(pid)))
     command = safe_text(redact.command_line(arguments(pid), 200), 200)
     executable, started_as = _executable_and_alias(pid)
     return Target(

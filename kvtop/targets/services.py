@@ -34,6 +34,7 @@ from kvtop.linux.procfs import (
     all_pids,
     descendants,
     descriptor_count,
+    environment,
     proc_link,
     process_exists,
     read_stat,
@@ -433,6 +434,9 @@ def _describe(process: _Process) -> _Description:
         return _Description(KERNEL, "", user_name(0))
     lengths = accumulate(min(len(word), _MAX_ARGUMENT_LENGTH) + 1 for word in process.command)
     count = sum(length <= _MAX_REDACTED_LENGTH for length in lengths)
+    if count > 1:
+        secrets = redact.secrets_of_environment(environment(stat.pid))
+        redact.learn(filter(" ".join(process.command[:count]).__contains__, secrets))
     command = redact.arguments(process.command[:count], _MAX_ARGUMENT_LENGTH)
     name = parse_invocation(redact.text(stat.comm), command).name
     if process.invocation.script == _SUPERVISOR_MODULE:

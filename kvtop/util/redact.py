@@ -1,35 +1,47 @@
 """Hides secrets in command lines, URLs and log lines, and literals in SQL.
 
-Collectors call this before they store, truncate or send text, so nothing downstream has to. Secrets
-are recognized by the name or option in front of them, or by a well-known token prefix. A bare
-positional password cannot be told from any other argument, unless the profiled command got it
-under such a name.
+These are the rules of `kvtop.model.text_filter`, which applies them to every event. Collectors call
+them only before they truncate a text or join arguments, which would disguise a secret. All rules
+leave redacted text unchanged.
+
+A secret is recognized by the name or option in front of it, by a well-known prefix, by its shape,
+or by being the value of a variable such as DB_PASSWORD.
 
 The input is attacker-controlled, so the work is linear in its length: patterns use possessive or
 bounded repetition, and a secret is skipped once it has been found.
 
-The only state is the switch behind ``--no-redact`` and the secrets of that command. A process sets
-both once at its start.
+The only state is the switch behind ``--no-redact``, and the secrets that have been learned.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from enum import Enum, auto
 from functools import lru_cache
+
+from kvtop.util.token_shapes import Span, is_random_word, is_token_after, random_spans
 
 HIDDEN = "***"
 SQL_PLACEHOLDER = "?"
 MAX_LENGTH = 32_768
 """The most characters of a text to redact, enough for a Java class path. The rest is dropped."""
 _MIN_ECHOED_LENGTH = 4  # hiding every occurrence of a shorter value would garble ordinary output
+_MAX_CACHED_LENGTH = 300
+_SMALL_NUMBER = re.compile(r"\d{1,5}")
 _COLOR = re.compile(r"\x1b\[[\d;]{0,40}+m")
 """Matches ANSI color codes, which loggers put between a name and its value."""
 
-Span = tuple[int, int]
+_MAX_LEARNED_SECRETS = 200
+_MAX_LEARNED_LENGTH = 1000
+_MIN_LENGTH_IF_QUALIFIED = 12
+_DISTINCTIVE = re.compile(r"(?=.*[^\W\d_])(?=.*[\d\W]).{6,}|.{12,}", re.DOTALL)
+"""Matches a secret that is unlikely to occur by chance. A password such as "postgres" is also the
+name of a program, so it is hidden only where it is a whole argument."""
+
 _enabled = True
-_secrets_of_command = frozenset[str]()
+_learned: tuple[str, ...] = ()
+_distinctive: tuple[str, ...] = ()
 
 
 def set_enabled(enabled: bool) -> None:
@@ -38,13 +50,33 @@ def set_enabled(enabled: bool) -> None:
     _enabled = enabled
 
 
-def set_command(argv: Sequence[str]) -> None:
-    """Remember the profiled command's secrets, and hide any argument that equals one of them.
+def is_enabled() -> bool:
+    """Return whether redaction is on."""
+    return _enabled
 
-    This matters because the command may pass its secrets on to other programs.
-    """
-    global _secrets_of_command
-    _secrets_of_command = frozenset(secret_values(argv))
+
+def learn(secrets: Iterable[str]) -> None:
+    """Hide these values from now on, because a program may print them or pass them to others."""
+    global _learned, _distinctive
+    new = (secret[:_MAX_LEARNED_LENGTH] for secret in secrets)
+    learned = tuple(dict.fromkeys((*_learned, *new)))[-_MAX_LEARNED_SECRETS:]
+    if learned != _learned:
+        _learned, _distinctive = learned, tuple(filter(_DISTINCTIVE.fullmatch, learned))
+        _redacted_text.cache_clear()
+
+
+def secrets_of_environment(environment: Mapping[str, str]) -> list[str]:
+    """Return the values of variables such as DB_PASSWORD, and the passwords in URLs."""
+    secrets = []
+    for name, value in environment.items():
+        secrets += [value[start:end] for start, end in _url_credentials(value[:MAX_LENGTH])]
+        is_setting = bool(_SMALL_NUMBER.fullmatch(value) or _FILE_NAME.search(value))
+        # In PASSWORD_HASHER=argon2, the last word says that the value is something else.
+        is_qualified = _secrecy(name.rpartition("_")[2]) is _Secrecy.NONE
+        is_setting = is_setting or (is_qualified and len(value) < _MIN_LENGTH_IF_QUALIFIED)
+        if _is_secret(name, value) and not is_setting:
+            secrets.append(value)
+    return [secret for secret in secrets if len(secret) >= _MIN_ECHOED_LENGTH]
 
 
 def command_line(argv: Sequence[str], limit: int = MAX_LENGTH) -> str:
@@ -73,13 +105,13 @@ def secret_values(argv: Sequence[str]) -> list[str]:
     for argument, start in _secret_starts(argv):
         if start is not None:
             values.add(argument[start:])
-        values.update(argument[begin:end].strip("'\"") for begin, end in _secret_spans(argument))
+        values.update(argument[begin:end].strip("'\"") for begin, end in secret_spans(argument))
     long_enough = (value for value in values if len(value) >= _MIN_ECHOED_LENGTH)
     return sorted(long_enough, key=len, reverse=True)
 
 
 def text(raw: str, limit: int = MAX_LENGTH, known_secrets: Iterable[str] = ()) -> str:
-    """Return free text without secrets: a log line, process title, URL, script or span name.
+    """Return a name or a message without secrets. A random word is kept, because it may be an ID.
 
     Text beyond ``limit`` characters is replaced by an ellipsis. ``known_secrets`` are hidden
     wherever they occur.
@@ -87,16 +119,34 @@ def text(raw: str, limit: int = MAX_LENGTH, known_secrets: Iterable[str] = ()) -
     if not _enabled:
         return raw
     plain = _COLOR.sub("", raw)
-    redacted = _redacted_text(plain, limit, known_secrets)
+    is_short = len(plain) <= _MAX_CACHED_LENGTH
+    redact = _redacted_text if is_short else _redacted_text.__wrapped__
+    redacted = redact(plain, limit, tuple(known_secrets))
     return raw if redacted == plain and len(raw) <= limit else redacted
 
 
-def _redacted_text(raw: str, limit: int, known_secrets: Iterable[str]) -> str:
+def data(raw: str, limit: int = MAX_LENGTH) -> str:
+    """Like `text`, but also hide random tokens. This is for arguments, file names and values."""
+    return tokens(text(raw, limit))
+
+
+def tokens(raw: str) -> str:
+    """Hide only the secrets that need no context: random tokens, and those of `token_spans`."""
+    return hide(raw, [*token_spans(raw), *random_spans(raw)]) if _enabled else raw
+
+
+def learned(raw: str) -> str:
+    """Hide only the secrets that were passed to `learn`."""
+    return hide(raw, _occurrences(_distinctive, raw, len(raw))) if _enabled else raw
+
+
+@lru_cache(maxsize=4096)
+def _redacted_text(raw: str, limit: int, known_secrets: tuple[str, ...]) -> str:
     is_cut = len(raw) > limit
     # Append an @, because truncation may have removed the one that marks a URL's password.
     examined = raw[:limit] + "@" if is_cut else raw
-    spans = [*_secret_spans(examined), *_occurrences(known_secrets, raw, limit)]
-    redacted = _hide_embedded_sql(_hide(examined, spans))
+    known = _occurrences((*known_secrets, *_distinctive), raw, limit)
+    redacted = _hide_embedded_sql(hide(examined, [*secret_spans(examined), *known]))
     return redacted.removesuffix("@") + "…" if is_cut else redacted
 
 
@@ -104,11 +154,11 @@ def _redacted_arguments(argv: Sequence[str], limit: int) -> Iterator[str]:
     if not _enabled:
         yield from argv
         return
-    for argument, start in _secret_starts(argv):
-        if argument in _secrets_of_command:
-            yield HIDDEN
-        else:
-            yield text(argument, limit) if start is None else argument[:start] + HIDDEN
+    for index, (argument, start) in enumerate(_secret_starts(argv)):
+        value = argument.partition("=")[2] or argument
+        if start is None and index and (value in _learned or is_random_word(value)):
+            start = len(argument) - len(value)
+        yield data(argument, limit) if start is None else argument[:start] + HIDDEN
 
 
 def _secret_starts(argv: Sequence[str]) -> Iterator[tuple[str, int | None]]:
@@ -118,22 +168,34 @@ def _secret_starts(argv: Sequence[str]) -> Iterator[tuple[str, int | None]]:
         yield argument, _assigned_secret_start(argument) if start is None else start
 
 
-def _secret_spans(raw: str) -> Iterator[Span]:
-    yield from _option_values(raw)
-    yield from _assigned_values(raw)
+def secret_spans(raw: str) -> Iterator[Span]:
+    """Yield the positions of the values of secret options and variables, and `token_spans`."""
+    for start, end in (*_option_values(raw), *_assigned_values(raw)):
+        if not raw.startswith(HIDDEN, start):
+            yield start, end
+    yield from token_spans(raw)
+
+
+def token_spans(raw: str) -> Iterator[Span]:
+    """Yield the positions of secrets in URLs, of well-known tokens, and of learned secrets."""
+    if "://" in raw:
+        yield from _url_tokens(raw)
     yield from _url_credentials(raw)
+    yield from _occurrences(_distinctive, raw, len(raw))
     for match in _TOKEN.finditer(raw):
         yield match.span(match.lastindex or 0)
 
 
 def _occurrences(values: Iterable[str], raw: str, limit: int) -> Iterator[Span]:
     for value in values:
-        for match in re.finditer(re.escape(value), raw[: limit + len(value)]):
-            if match.start() < limit:
-                yield match.span()
+        position = 0
+        while 0 <= (start := raw.find(value, position, limit + len(value))) < limit:
+            position = start + len(value)
+            yield start, position
 
 
-def _hide(raw: str, spans: Iterable[Span]) -> str:
+def hide(raw: str, spans: Iterable[Span]) -> str:
+    """Return a text with `HIDDEN` in place of each span. The spans may overlap."""
     parts: list[str] = []
     position = 0
     for start, end in sorted(spans):
@@ -217,7 +279,7 @@ def _is_secret(name: str, value: str) -> bool:
     secrecy = _secrecy(name)
     if secrecy is _Secrecy.NONE:
         return False
-    if not value or value.lower() in _BOOLEANS:
+    if not value or value.lower() in _BOOLEANS or value.startswith(HIDDEN):
         return False
     if secrecy is _Secrecy.CERTAIN:
         return True
@@ -432,7 +494,7 @@ def _match_end(pattern: re.Pattern[str], raw: str, start: int) -> int:
 
 _TOKEN = re.compile(
     r"\b[Bb]earer[ \t]{1,8}+([\w.~+/=-]{8,}+)"
-    r"|(?<![\w-])(?:gh[pousr]_|github_pat_|glpat-|xox[abprs]-|[sr]k_live_|sk-|hvs\.|AIza|eyJ)"
+    r"|(?<![\w-])(?:gh[pousr]_|github_pat_|glpat-|xox[abprs]-|[sr]k_(?:live|test)_|whsec_|npm_|hf_|sk-|hvs\.|AIza|eyJ)"
     r"[\w.-]{20,}+"
 )
 """Matches bearer tokens, JWTs, and tokens of GitHub, GitLab, Slack, Stripe, OpenAI, Vault and
@@ -441,6 +503,23 @@ _SCHEMES_WITH_PLAIN_USER = ("postgres", "postgresql", "mysql", "ssh", "sftp")
 """URL schemes in which a user name without a password is safe to show. In other URLs, it is often a
 token."""
 _AUTHORITY = re.compile(r"[^/?#]*+")
+_AFTER_HOST = re.compile(r"""://[^/?#\s]*+([^\s"'`]*+)""")
+_SEGMENT_OF_URL = re.compile(r"[\w%~+-]++")
+_LETTERS_AND_DIGITS = re.compile(r"(?=.*[A-Za-z])(?=.*\d)[A-Za-z0-9]{10,200}")
+
+
+def _url_tokens(raw: str) -> Iterator[Span]:
+    """Find the tokens in the paths and queries of URLs, such as that of a webhook."""
+    for url in _AFTER_HOST.finditer(raw):
+        offset, rest, parent = url.start(1), url[1], ""
+        yield from ((offset + start, offset + end) for start, end in random_spans(rest))
+        for segment in _SEGMENT_OF_URL.finditer(raw, *url.span(1)):
+            word = segment[0]
+            is_name = raw.startswith("=", segment.end()) and raw[segment.start() - 1] in "?&"
+            is_random = is_random_word(word) or _LETTERS_AND_DIGITS.fullmatch(word)
+            if not is_name and (is_random or is_token_after(parent, word)):
+                yield segment.span()
+            parent = word
 
 
 def _url_credentials(raw: str) -> Iterator[Span]:
@@ -518,6 +597,7 @@ _SQL_STATEMENT = re.compile(
     """,
     re.VERBOSE | re.IGNORECASE | re.DOTALL,
 )
+_SQL_STRING = re.compile(r"'([^']*+)'")
 _MYSQL_STRING = re.compile(
     r"""((?:[=(,]|\b(?:by|like|password))\s{0,8}+)"(?>[^"\\]|\\.?)*+"?""", re.IGNORECASE | re.DOTALL
 )
@@ -565,6 +645,12 @@ def _block_comment_end(query: str, position: int) -> int:
         if depth == 0:
             return mark.end()
     return len(query)
+
+
+def sql_string_spans(raw: str) -> Iterator[Span]:
+    """Yield the positions of the quoted values of an SQL statement in free text."""
+    if statement := _SQL_STATEMENT.search(raw):
+        yield from (string.span(1) for string in _SQL_STRING.finditer(raw, statement.start()))
 
 
 def _hide_embedded_sql(raw: str) -> str:

@@ -131,7 +131,7 @@ def test_captured_output_of_a_command_is_redacted(tmp_path: Path) -> None:
     recording = gzip.decompress((tmp_path / "run.kvtop").read_bytes()).decode()
 
     assert leaks({"screen": screen, "recording": recording}) == []
-    assert redacted in recording
+    assert "connecting to postgres" not in recording
 
 
 @pytest.mark.slow

@@ -86,6 +86,12 @@ ORDINARY = [
     "sshd: anna@pts/0",
     "redis-server *:6379",
     "DELETE /users/5",
+    "/usr/lib/jvm/java-17-openjdk-amd64/bin/java -XX:+UseG1GC -Xmx512m Http2Server",
+    "gcc -O2 -march=x86-64-v3 -I/usr/include/x86_64-linux-gnu AbstractSingletonProxyFactory.c",
+    "go test -run TestParseHTTP2Frames -bench BenchmarkSha256 ./...",
+    "curl https://api.example.com/v2/users/12345/orders?sort=created_at&since=2024-01-01T10:00:00Z",
+    "curl https://example.com/password/reset/confirm",
+    "pg_archivecleanup 00000001000000A2000000F3 target/release/deps/shop-8e9e05c52164694d",
 ]
 
 
@@ -263,14 +269,48 @@ def test_hostile_input_does_not_hang() -> None:
     )
 
 
-def test_secret_of_the_command_is_hidden_as_a_bare_argument_of_its_child(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(redact, "_secrets_of_command", frozenset())  # restored after the test
-
+def test_secret_of_the_command_is_hidden_as_a_bare_argument_of_its_child() -> None:
     apply_global_options(Config(command=("deploy.sh", "--token", SECRET)))
 
     assert redact.command_line(["upload", SECRET, "site"]) == "upload *** site"
+
+
+@pytest.mark.parametrize(
+    ("command", "shown"),
+    [
+        ("app 9f86d081884c7d659a2feaa0c55ad015a3bf4f1b 80", "app *** 80"),
+        ("app --id=3f2b8c1e-9d4a-4b7e-8a61-5c0d2e7f9b13", "app --id=***"),
+        ("app -k wJq7rXUtnF3MI/K7MDzNG+bPxRf9CYq2Lm8vKp4Z", "app -k ***"),
+        ("app Xk9#mQ2$vL", "app ***"),
+        ("app https://host/services/T024BE7LD/q7Xf2LmN9pRt4VbK8s", "app https://host/services/***"),
+        ("app https://host/bot77:AAHk3x9xQpLm2VbN8sWd/send", "app https://host/bot77:***/send"),
+        ("app https://host/reset/purple-monkey-dish?a=1", "app https://host/reset/***?a=1"),
+        ("app https://host/back?code=wonderland77&a=1", "app https://host/back?code=***&a=1"),
+    ],
+)
+def test_token_without_a_name_is_hidden(command: str, shown: str) -> None:
+    assert redact.command_line(command.split()) == shown
+
+
+@pytest.mark.parametrize("template", COMMANDS)
+def test_redacting_again_changes_nothing(template: str) -> None:
+    shown = template.format("***")
+
+    assert redact.data(shown) == shown
+
+
+def test_secrets_of_the_environment_are_hidden_and_its_settings_are_not(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("DB_PASSWORD", "wonderland7")
+    monkeypatch.setenv("CACHE_URL", "redis://:looking-glass@cache")
+    monkeypatch.setenv("POSTGRES_PASSWORD", "postgres")
+    monkeypatch.setenv("PASSWORD_HASHER", "argon2")
+
+    apply_global_options(Config())
+
+    command = ["postgres", "db,wonderland7", "looking-glass", "postgres", "argon2", "postgres.conf"]
+    assert redact.command_line(command) == "postgres db,*** *** *** argon2 postgres.conf"
 
 
 def test_switch_turns_everything_off(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,7 +16,6 @@ from kvtop.linux.disk_space import Mount, read_space, written_mounts
 from kvtop.linux.process_owner import user_of
 from kvtop.linux.scans import Scan
 from kvtop.model.events import DiskSpace, Emit, NodeDisks
-from kvtop.util import redact
 from kvtop.util.sanitize import safe_text
 from kvtop.util.scheduler import seconds_until_tick
 
@@ -92,7 +91,7 @@ class DiskSpaceCollector:
 def _disks_of(writer: _Writer) -> tuple[DiskSpace, ...]:
     return tuple(
         DiskSpace(
-            mount_point=safe_text(redact.text(mount.path), _MAX_PATH_LENGTH),
+            mount_point=safe_text(mount.path, _MAX_PATH_LENGTH),
             total_bytes=space.f_blocks * space.f_frsize,
             available_bytes=space.f_bavail * space.f_frsize,
             reserved_bytes=(space.f_bfree - space.f_bavail) * space.f_frsize

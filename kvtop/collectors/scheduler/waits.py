@@ -11,7 +11,6 @@ from functools import lru_cache
 from kvtop.collectors.blocking_calls import MAX_USER_ADDRESS, FileKind, Sleep, classify
 from kvtop.linux import syscall_names
 from kvtop.model.events import KernelState, OnChild, OnFile, OnFutex, OnSocket, OnTimer, WaitObject
-from kvtop.util import redact
 from kvtop.util.sanitize import safe_text
 
 Wait = tuple[KernelState, WaitObject | None, int]
@@ -80,7 +79,7 @@ def decode_name(data: bytes) -> str:
     Secrets are redacted, because a thread may be named after its process's title, and a downloaded
     file after its URL.
     """
-    return safe_text(redact.text(os.fsdecode(data.partition(b"\0")[0])))
+    return safe_text(os.fsdecode(data.partition(b"\0")[0]))
 
 
 def format_address(family: int, address: bytes, port: int) -> str:

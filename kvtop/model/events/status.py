@@ -71,7 +71,8 @@ class Marker(Struct, frozen=True):
     oom_kill: OomKill | None = None
     """The details from the kernel log, if the marker is for a process that the OOM killer ended."""
     last_output: tuple[str, ...] = ()
-    """The last output lines of an exited node that kvtop started, with recent errors last."""
+    """The last output lines of an exited node that kvtop started, with recent errors last.
+    They are only for the screen."""
     is_output_shared: bool = False
     """Whether all nodes write to the same pipes, so that ``last_output`` may come from any node."""
 
@@ -85,6 +86,8 @@ class LogLine(Struct, frozen=True):
     level: str
     """One of "debug", "info", "warning" and "error"."""
     text: str
+    is_output: bool = False
+    """Whether the text contains what a program has printed. Such a line is only for the screen."""
 
 
 class Health(StrEnum):

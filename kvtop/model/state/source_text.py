@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
+from kvtop.util.redact_source import SourceRedactor
 from kvtop.util.sanitize import safe_text
 
 _URL_DIRECTIVE = re.compile(r"([#@]\s*source(?:Mapping)?URL\s*=(?:data:)?).*", re.I | re.DOTALL)
@@ -49,12 +50,18 @@ class SourceText:
 
     @cached_property
     def lines(self) -> tuple[str, ...]:
-        """All lines, safe to print."""
+        """All lines, safe to print. They are not redacted, so they are only for the screen."""
         return tuple(map(_printable, self._lines))
 
     def line(self, number: int) -> str | None:
-        """Return one line, safe to print, or None if the file has no such line."""
-        return _printable(self._lines[number - 1]) if 1 <= number <= len(self._lines) else None
+        """Return one line, redacted and safe to print, or None if the file has no such line."""
+        if not 1 <= number <= len(self._lines):
+            return None
+        return _printable(self._redactor.line(number - 1, 2 * _MAX_LINE_LENGTH))
+
+    @cached_property
+    def _redactor(self) -> SourceRedactor:
+        return SourceRedactor(self._lines)
 
     def python_function(self, qualified_name: str) -> LineRange:
         """Find a function by its ``co_qualname``: ``Raft.step``, ``main.<locals>.<lambda>``."""

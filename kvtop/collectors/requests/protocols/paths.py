@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from functools import lru_cache
 
 from kvtop.collectors.requests.protocols.base import MessageKind, RequestLabel, shortened
 from kvtop.util import redact
+from kvtop.util.token_shapes import is_random_word, is_token_after
 
 ID = "{id}"
 METHODS = rb"GET|HEAD|POST|PUT|PATCH|DELETE|OPTIONS|CONNECT|TRACE|PROPFIND|PURGE"
@@ -47,13 +49,24 @@ def _route_label(method: bytes, path: bytes, parameters: tuple[bytes, ...]) -> R
 
 def _path_name(path: bytes) -> str:
     without_slash = path.removesuffix(b"/")
-    *leading, last = without_slash.split(b"/")
+    *leading, last = _without_tokens(without_slash.split(b"/"))
     names = [_segment_name(segment) for segment in leading[: _MAX_PATH_SEGMENTS + 1]]
     if len(leading) > len(names):
         names.append("…")
     is_hidden = len(leading) > _MAX_PATH_SEGMENTS and _may_be_secret(last, leading[-1])
     names.append(ID if is_hidden else _segment_name(last))
     return "/".join(names) + path[len(without_slash) :].decode()
+
+
+def _without_tokens(segments: list[bytes]) -> Iterator[bytes]:
+    """Replace the tokens that consist of letters with a digit, which `_segment_name` hides."""
+    parent = ""
+    for segment in segments:
+        word = _FILE_EXTENSION.sub(b"", segment).decode("ascii", "replace")
+        is_word = _WORD_SEGMENT.fullmatch(segment) is not None
+        is_token = is_word and (is_token_after(parent, word) or is_random_word(word))
+        yield b"0" + segment[len(word) :] if is_token else segment
+        parent = word
 
 
 def _may_be_secret(segment: bytes, previous: bytes) -> bool:
