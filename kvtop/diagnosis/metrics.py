@@ -232,14 +232,6 @@ class ProgramMetrics(Struct, frozen=True, dict=True):
         return most_common_name(interval.lock_holder for interval in self.intervals)
 
     @property
-    def is_deadlocked(self) -> bool:
-        """Whether all active database sessions were blocked at once during a lock wait."""
-        waits = (
-            interval for interval in self.intervals if interval.lock_holder == self.lock_holder
-        )
-        return any(interval.is_deadlocked for interval in waits)
-
-    @property
     def blocked_query(self) -> str:
         """The query that most often waited for a lock, or else the most common query."""
         if not self.lock_holder:

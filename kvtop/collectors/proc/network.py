@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from msgspec import Struct, field
 
-from kvtop.collectors.proc.postgres import LockHolder, PendingQuery, is_running_query
+from kvtop.collectors.proc.postgres import PendingQuery, is_running_query
 from kvtop.collectors.proc.sockets import NO_UPSTREAM, PacketCounts, SlowClient, Sockets, Upstream
 from kvtop.linux.procfs import descriptor_count, descriptors, live_task, socket_inodes
 from kvtop.linux.scans import Scan
@@ -40,7 +40,7 @@ class NetworkReading(Struct, frozen=True):
     nagle_delays: int
     query: str
     """The query that the process waits for, if its peer is a PostgreSQL server on this host."""
-    lock_holder: LockHolder
+    lock_holder: str
     """The transaction holding the lock that `query` waits for."""
 
 
@@ -141,11 +141,11 @@ class NetworkMonitor:
             lock_holder=lock_holder,
         )
 
-    def _read_query(self, peer: str) -> tuple[str, LockHolder]:
+    def _read_query(self, peer: str) -> tuple[str, str]:
         pending = self._sockets.pending_query(self._pid, self._inodes, peer)
         read = None if pending is None else self._query_scan.poll(pending)
         # Ignore a late result, which belongs to an earlier interval.
-        return read.result if read and read.subject is pending else ("", LockHolder())
+        return read.result if read and read.subject is pending else ("", "")
 
     def _inbound(self, tally: _Tally) -> InboundActivity:
         clients, latencies, _ = self._completed_waits

@@ -7,6 +7,7 @@ The state of the other backends comes from their process titles, which PostgreSQ
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Collection
 from contextlib import suppress
 from functools import lru_cache
@@ -30,24 +31,15 @@ _MAX_LISTED_BLOCKERS = 3
 _MAX_TITLE_LENGTH = 300
 """Process titles are truncated to this length to keep the regex fast. User and database names have
 at most 63 bytes."""
-_ACTIVE_BACKEND_TITLE = re.compile(
-    r"postgres: .* (?:\[local\]|\S+\((?P<port>\d+)\)) (?!idle\s*$)(?P<activity>.+?)\s*"
-)
-"""Matches the process title of a PostgreSQL backend in a query or transaction, such as ``postgres:
+_BACKEND_TITLE = re.compile(r"postgres: .* (?:\[local\]|\S+\((?P<port>\d+)\)) (?P<activity>.+?)\s*")
+"""Matches the process title of a PostgreSQL backend that has a client, such as ``postgres:
 15/main: anna shop [local] idle in transaction``."""
-
-
-class LockHolder(Struct, frozen=True):
-    """Who holds a lock that a process waits for."""
-
-    description: str = ""
-    """Text such as "PID 12 (idle in transaction)", or "" if the holder is unknown."""
-    is_deadlocked: bool = False
-    """Whether every active transaction, including the holder, is waiting for a lock."""
+_ADVISORY_LOCK_EVENT = (0x03000000 | 10).to_bytes(4, sys.byteorder)
+"""The wait event of an advisory lock: PG_WAIT_LOCK, combined with LOCKTAG_ADVISORY."""
 
 
 class _Backend(Struct, frozen=True):
-    """A server process whose client is in a query or a transaction."""
+    """A server process that serves a client."""
 
     pid: int
     client_port: int
@@ -59,6 +51,11 @@ class _Backend(Struct, frozen=True):
     @property
     def is_blocked(self) -> bool:
         return self.activity.endswith(" waiting")
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the client is neither in a query nor in a transaction."""
+        return self.activity == "idle"
 
     def serves(self, clients: Collection[Connection]) -> bool:
         """Return whether this backend has one of the ``clients`` sockets open.
@@ -79,7 +76,7 @@ class PendingQuery(Struct, frozen=True):
     connections: Collection[Connection] | None
     """The server's ends of the client's TCP connections. None if ``server_pid`` is the backend."""
 
-    def read(self) -> tuple[str, LockHolder]:
+    def read(self) -> tuple[str, str]:
         """Return the query, and the transaction that blocks it."""
         if self.connections is None:
             return query_and_blocker(self.server_pid, self.client_pid)
@@ -94,102 +91,111 @@ def query_of(pid: int) -> str:
 
 def raw_query_of(pid: int) -> str:
     """Return the beginning of a backend's query, with its literals; "" if none can be read."""
-    executable = next(read_mappings(pid), None)
-    if executable is None:
-        return ""
-    variable = _find_query_variable(pid, executable.file)
-    if variable is None:
-        return ""
-    with suppress(OSError), Memory(pid) as memory:
-        address = memory.number(executable.address_of(variable))
-        return memory.at(address, MAX_RAW_QUERY_BYTES).partition(b"\0")[0].decode(errors="replace")
-    return ""
+    query = _read_through(pid, "debug_query_string", MAX_RAW_QUERY_BYTES)
+    return query.partition(b"\0")[0].decode(errors="replace")
 
 
 def is_running_query(pid: int) -> bool:
     """Return whether a backend is currently working for its client."""
-    backend = _active_backend(pid)
+    backend = _backend(pid)
     return backend is not None and not backend.activity.startswith("idle")
 
 
 def is_idle_in_transaction(pid: int) -> bool:
     """Return whether a backend waits for its client, and holds a transaction open meanwhile."""
-    backend = _active_backend(pid)
+    backend = _backend(pid)
     return backend is not None and backend.activity == "idle in transaction"
 
 
 def query_and_blocker(
     pid: int, target_pid: int, clients: Collection[Connection] = ()
-) -> tuple[str, LockHolder]:
-    """Return a backend's query, and its `transaction_holder` if it is waiting for a lock."""
-    backend = _active_backend(pid)
+) -> tuple[str, str]:
+    """Return a backend's query, and its `session_holding_lock` if it is waiting for a lock."""
+    backend = _backend(pid)
     if backend is None or not backend.is_blocked:
-        return query_of(pid), LockHolder()
-    return query_of(pid), transaction_holder(pid, target_pid, clients)
+        return query_of(pid), ""
+    return query_of(pid), session_holding_lock(pid, target_pid, clients)
 
 
 def query_of_client(
     server_pid: int, target_pid: int, clients: Collection[Connection]
-) -> tuple[str, LockHolder]:
+) -> tuple[str, str]:
     """Return the query and blocker of a PostgreSQL backend that serves one of ``clients``."""
-    for backend in _active_backends(server_pid):
-        if backend.serves(clients):
+    for backend in _backends(server_pid):
+        if not backend.is_idle and backend.serves(clients):
             query, blocker = query_and_blocker(backend.pid, target_pid, clients)
             if query:
                 return query, blocker
-    return "", LockHolder()
+    return "", ""
 
 
-def transaction_holder(
-    pid: int, target_pid: int, clients: Collection[Connection] = ()
-) -> LockHolder:
-    """Describe the transaction that a blocked PostgreSQL backend is waiting for.
+def session_holding_lock(pid: int, target_pid: int, clients: Collection[Connection] = ()) -> str:
+    """Describe the session that a blocked PostgreSQL backend is waiting for; "" if it is unknown.
 
-    Process titles do not say who holds a lock, so every active backend that is not blocked itself
-    is a candidate: ``PID 12 (idle in transaction)``, ``PID 12 or PID 15``, ``one of 4
-    transactions``.
+    Process titles do not say who holds a lock, so every session that may hold it and is not blocked
+    itself is a candidate: ``PID 12 (idle in transaction)``, ``PID 12 or PID 15``, ``one of 4
+    sessions``. An advisory lock can outlast its transaction, so an idle session may hold it.
 
     For privacy, the holder's query is shown only if the holder has the same owner as
     ``target_pid``, or serves one of ``clients``. These are the server-side sockets of the target's
     connections (see `kvtop.collectors.privacy`).
     """
     stat = read_stat(pid)
-    backends = [] if stat is None else _active_backends(stat.parent)
-    candidates = [backend for backend in backends if not backend.is_blocked]
-    if not candidates and len(backends) > 1:
-        return LockHolder("another waiting transaction (deadlock)", is_deadlocked=True)
-    if not candidates:
-        return LockHolder()
+    backends = [] if stat is None else _backends(stat.parent)
+    may_be_idle = _may_await_advisory_lock(pid)
+    candidates = [
+        backend
+        for backend in backends
+        if not backend.is_blocked and (may_be_idle or not backend.is_idle)
+    ]
     if len(candidates) == 1:
         holder = candidates[0]
         owner = owner_of(holder.pid)
         is_own = holder.serves(clients) or (owner is not None and owner == owner_of(target_pid))
         query = query_of(holder.pid) if is_own else ""
         detail = query or safe_text(redact.text(holder.activity))
-        detail = shorten_request(detail, _MAX_BLOCKER_QUERY_LENGTH)
-        return LockHolder(f"PID {holder.pid} ({detail})")
+        return f"PID {holder.pid} ({shorten_request(detail, _MAX_BLOCKER_QUERY_LENGTH)})"
     if len(candidates) <= _MAX_LISTED_BLOCKERS:
-        return LockHolder(" or ".join(f"PID {candidate.pid}" for candidate in candidates))
-    return LockHolder(f"one of {len(candidates)} transactions")
+        return " or ".join(f"PID {candidate.pid}" for candidate in candidates)
+    return f"one of {len(candidates)} sessions"
 
 
-def _active_backend(pid: int) -> _Backend | None:
+def _may_await_advisory_lock(pid: int) -> bool:
+    """Return whether a backend's wait event is Lock/advisory, or unknown as before version 14."""
+    event = _read_through(pid, "my_wait_event_info", len(_ADVISORY_LOCK_EVENT))
+    return event in (_ADVISORY_LOCK_EVENT, b"")
+
+
+def _read_through(pid: int, pointer: str, size: int) -> bytes:
+    """Return the bytes that a global variable of a backend points to; empty if unreadable."""
+    executable = next(read_mappings(pid), None)
+    if executable is None:
+        return b""
+    variable = _find_variable(pid, executable.file, pointer)
+    if variable is None:
+        return b""
+    with suppress(OSError), Memory(pid) as memory:
+        return memory.at(memory.number(executable.address_of(variable)), size)
+    return b""
+
+
+def _backend(pid: int) -> _Backend | None:
     title = process_title(pid).decode(errors="replace")
-    match = _ACTIVE_BACKEND_TITLE.fullmatch(title[:_MAX_TITLE_LENGTH])
+    match = _BACKEND_TITLE.fullmatch(title[:_MAX_TITLE_LENGTH])
     if match is None:
         return None
     return _Backend(pid, int(match["port"] or 0), match["activity"])
 
 
-def _active_backends(server_pid: int) -> list[_Backend]:
+def _backends(server_pid: int) -> list[_Backend]:
     children = children_of(server_pid, [server_pid])
-    return [backend for backend in map(_active_backend, children) if backend is not None]
+    return [backend for backend in map(_backend, children) if backend is not None]
 
 
-@lru_cache(maxsize=16)
-def _find_query_variable(pid: int, executable: str) -> int | None:
+@lru_cache(maxsize=32)
+def _find_variable(pid: int, executable: str, name: str) -> int | None:
     # Imported only now, so that the runtime sampler's helper starts sooner.
     from kvtop.symbols.elf import read_object
 
-    variables = read_object(pid, executable, lambda elf: dict(elf.variables(b"debug_query_string")))
-    return (variables or {}).get("debug_query_string")
+    variables = read_object(pid, executable, lambda elf: dict(elf.variables(name.encode())))
+    return (variables or {}).get(name)

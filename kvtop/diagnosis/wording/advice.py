@@ -17,8 +17,6 @@ def is_editable(function: AppFunction) -> bool:
 
 def unblocking_advice(program: ProgramMetrics) -> str:
     """Return advice on ending the waits for a database lock, or "" if there is none."""
-    if program.is_deadlocked:
-        return "lock rows in the same order everywhere"
     if "idle in transaction" in program.lock_holder:
         return "commit sooner: do not keep a transaction open during other work"
     return ""

@@ -241,8 +241,6 @@ class ProcessActivity(Struct, frozen=True):
     """The process that blocks one of this process's threads with a file lock or a transaction, such
     as ``rsync (PID 12)``.
     """
-    is_deadlocked: bool = False
-    """Whether the database has several active sessions, and all of them wait for a lock."""
     heap: HeapActivity | None = None
     """The Java heap, or None unless the process is a JVM whose counters can be read."""
     is_idle_in_transaction: bool = False

@@ -13,11 +13,10 @@ from typing import NamedTuple
 import pytest
 
 from kvtop.collectors.proc.postgres import (
-    LockHolder,
     is_idle_in_transaction,
     query_of,
     query_of_client,
-    transaction_holder,
+    session_holding_lock,
 )
 from kvtop.collectors.proc.sockets import _Namespace
 from kvtop.linux.procfs import proc_bytes
@@ -28,10 +27,12 @@ from tests.environment import tool
 pytestmark = pytest.mark.live
 
 UNKNOWN_PID = 2**22 + 1  # above the highest pid_max
+ROW_LOCK, ADVISORY_LOCK = 0x03000005, 0x0300000A
 BACKEND_SOURCE = """
 #include <stdio.h>
 #include <unistd.h>
 const char *debug_query_string = "QUERY";
+unsigned event = EVENT, *my_wait_event_info = &event;
 int main(void) { puts("ready"); fflush(stdout); sleep(60); }
 """
 
@@ -44,6 +45,7 @@ def backend(
     port: int = 55,
     fds: Sequence[int] = (),
     activity: str = "SELECT",
+    event: int = 0,
 ) -> Iterator[int]:
     """Run a program that holds a query (in C syntax) as PostgreSQL does, and yield its PID."""
     compiler = "cc"
@@ -51,7 +53,7 @@ def backend(
     program = str(directory / "postgres")
     subprocess.check_output(
         [compiler, "-rdynamic", link_option, "-x", "c", "-", "-o", program],
-        input=BACKEND_SOURCE.replace("QUERY", query).encode(),
+        input=BACKEND_SOURCE.replace("EVENT", str(event)).replace("QUERY", query).encode(),
     )
     title = f"postgres: anna shop 127.0.0.1({port}) {activity}"
     with subprocess.Popen(
@@ -113,7 +115,7 @@ def test_a_backend_that_has_exited_has_no_query(tmp_path: Path) -> None:
 def test_a_backend_is_found_by_its_connection(tmp_path: Path, client: Client) -> None:
     server = target = os.getpid()
     with backend(tmp_path, "select pay", port=client.port, fds=[client.server_fd]):
-        assert query_of_client(server, target, client.server_ends) == ("select pay", LockHolder())
+        assert query_of_client(server, target, client.server_ends) == ("select pay", "")
 
 
 def test_the_query_of_another_client_with_the_same_address_is_not_read(
@@ -121,7 +123,7 @@ def test_the_query_of_another_client_with_the_same_address_is_not_read(
 ) -> None:
     server = target = os.getpid()
     with backend(tmp_path, "select pay", port=client.port):
-        assert query_of_client(server, target, client.server_ends) == ("", LockHolder())
+        assert query_of_client(server, target, client.server_ends) == ("", "")
 
 
 @pytest.mark.parametrize(
@@ -138,7 +140,7 @@ def test_the_blocking_query_is_shown_only_to_its_sender_and_the_servers_owner(
         processes(["sleep", "60"]) as (blocked,),
     ):
         assert (
-            transaction_holder(blocked.pid, target, client.server_ends).description
+            session_holding_lock(blocked.pid, target, client.server_ends)
             == f"PID {holder} ({detail})"
         )
 
@@ -150,26 +152,35 @@ def test_literals_are_removed_before_the_query_is_joined_and_shortened(tmp_path:
         assert query_of(pid) == "update users set pin = ?, token = ?"
 
 
+IN_TRANSACTION, IDLE = "anna shop [local] idle in transaction", "anna shop ::1(55) idle"
+
+
 @pytest.mark.parametrize(
-    ("titles", "expected"),
+    ("event", "titles", "expected"),
     [
+        (ROW_LOCK, [IN_TRANSACTION, IDLE], "PID {0} (idle in transaction)"),
         (
-            ["anna shop [local] idle in transaction", "anna shop ::1(55) idle"],
-            "PID {0} (idle in transaction)",
+            ROW_LOCK,
+            ["anna shop [local] SELECT", "15/main: bo shop 10.0.0.2(5) UPDATE"],
+            "PID {0} or PID {1}",
         ),
-        (["anna shop [local] SELECT", "15/main: bo shop 10.0.0.2(5) UPDATE"], "PID {0} or PID {1}"),
-        (["checkpointer ", "anna shop [local] UPDATE waiting"], ""),
-        (["anna shop [local] UPDATE waiting"] * 2, "another waiting transaction (deadlock)"),
-        (["anna shop [local] UPDATE"] * 4, "one of 4 transactions"),
+        (ROW_LOCK, ["checkpointer ", "anna shop [local] UPDATE waiting"], ""),
+        # A prepared transaction holds its locks without a session, so this is no deadlock.
+        (ROW_LOCK, ["anna shop [local] UPDATE waiting"] * 2, ""),
+        (ROW_LOCK, ["anna shop [local] UPDATE"] * 4, "one of 4 sessions"),
+        (ADVISORY_LOCK, [IDLE, "anna shop [local] SELECT waiting"], "PID {0} (idle)"),
+        (ADVISORY_LOCK, [IN_TRANSACTION, IDLE], "PID {0} or PID {1}"),
     ],
 )
-async def test_the_blocking_transaction_is_inferred_from_process_titles(
-    titles: list[str], expected: str
+async def test_the_blocking_session_is_inferred_from_process_titles(
+    tmp_path: Path, event: int, titles: list[str], expected: str
 ) -> None:
     commands = [["bash", "-c", 'exec -a "$0" sleep 60', f"postgres: {title}"] for title in titles]
-    with processes(*commands, ["sleep", "60"]) as (*siblings, blocked):
+    with (
+        processes(*commands) as siblings,
+        backend(tmp_path, "", activity="SELECT waiting", event=event) as blocked,
+    ):
         pids = [sibling.pid for sibling in siblings]
         await until(lambda: all(proc_bytes(f"{pid}/cmdline")[:9] == b"postgres:" for pid in pids))
 
-        holder = transaction_holder(blocked.pid, blocked.pid)
-        assert holder == LockHolder(expected.format(*pids), expected.endswith("(deadlock)"))
+        assert session_holding_lock(blocked, blocked) == expected.format(*pids)

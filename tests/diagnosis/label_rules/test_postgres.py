@@ -144,16 +144,6 @@ def test_idle_backends_do_not_hide_one_that_waits_for_a_lock() -> None:
     assert scenario.headline.startswith(QUERY) and "PID 9" in scenario.first.detail
 
 
-@pytest.mark.parametrize("is_deadlocked", [True, False])
-def test_a_deadlock_is_a_fact_and_not_a_word_in_the_holders_query(is_deadlocked: bool) -> None:
-    scenario = Scenario().process(
-        {KernelState.TRANSACTION: 20},
-        lock_holder="PID 9 (select * from deadlocks)",
-        is_deadlocked=is_deadlocked,
-    )
-    assert ("same order" in scenario.first.recommendation) is is_deadlocked
-
-
 def test_a_blocked_query_supersedes_the_number_of_queries() -> None:
     scenario = blocked(
         KernelState.PEER, **CALLS_UPSTREAM, packets_sent=300, query=QUERY, lock_holder="PID 9"
