@@ -621,7 +621,10 @@ def cluster_findings(cluster: ClusterState, rule_log: RuleLog) -> list[Finding]:
     findings = list(map(with_last_output, findings))
     is_cause_named = any(finding.function for finding in findings)
     load = _Load(cluster, None if is_cause_named else _cause_of_load(cluster))
-    return findings + check_rules([_OVERLOADED], load, rule_log)
+    overloaded = check_rules([_OVERLOADED], load, rule_log)
+    if is_cause_named:  # Less load would only hide that cause.
+        overloaded = [replace(finding, recommendation="") for finding in overloaded]
+    return findings + overloaded
 
 
 def _with_old_leader(findings: list[Finding], cluster: ClusterState) -> list[Finding]:

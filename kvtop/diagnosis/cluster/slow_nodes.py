@@ -299,10 +299,13 @@ def slow_node_findings(cluster: ClusterState, rule_log: RuleLog) -> list[Finding
         )
         return not has_leader and health.total - len(problems) >= health.majority
 
+    refuses_writes = any(problem.kind is ProblemKind.FULL for problem in health.problems)
     findings: list[Finding] = []
     for problems in sorted(groups.values(), key=can_be_bypassed):
         nodes = _SlowNodes(cluster, problems, is_first=not findings)
         group_findings = check_rules(_TROUBLES, nodes, rule_log)
+        if refuses_writes and problems[0].kind.is_slowdown:  # No speed-up lets a write succeed.
+            group_findings = [replace(finding, recommendation="") for finding in group_findings]
         findings += [
             replace(finding, outline=_outline(cluster, nodes)) for finding in group_findings
         ]

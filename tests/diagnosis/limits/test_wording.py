@@ -263,7 +263,7 @@ def test_every_problem_with_a_known_fix_has_a_recommendation() -> None:
     problems = (finding for finding in examples() if finding.severity is not Severity.INFO)
     without = [finding.rule_id for finding in problems if not finding.recommendation]
     # A holder that sleeps and a hot function are only places, and the others are over.
-    # That a collector or a node is busy does not say why.
+    # That a collector or a node is busy does not say why. The overload is the hot function's.
     assert without == [
         "stuck",
         "garbage-collection",
@@ -271,6 +271,7 @@ def test_every_problem_with_a_known_fix_has_a_recommendation() -> None:
         "node-restarted",
         "node-restarted",
         "cluster-hotspot",
+        "overloaded",
         "node-busy",
     ]
 

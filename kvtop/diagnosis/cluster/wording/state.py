@@ -54,8 +54,8 @@ _LAG_TRENDS = {
     LagTrend.UNKNOWN: "too early to tell if it catches up",
 }
 _LAG_RECOMMENDATIONS = {
-    LagTrend.STUCK: "check the log, disk and CPU of {node}",
-    LagTrend.GROWING: "check the log, disk and CPU of {node}",
+    LagTrend.STUCK: "check the log, disk and CPU of {node}, and the network to it",
+    LagTrend.GROWING: "check the network to {node}, and its disk and CPU",
     LagTrend.SHRINKING: "wait for {node} to catch up",
     LagTrend.UNKNOWN: "wait a few seconds to see whether {node} catches up",
 }
@@ -243,6 +243,14 @@ def _margin(health: ClusterHealth) -> str:
         return f"A quorum needs {health.majority}."
     if health.available == health.total:
         return "The cluster cannot lose any node."
+    # The other nodes may well reach a node that only kvtop cannot reach.
+    if unknown := [
+        problem.node
+        for problem in health.problems
+        if problem.kind is ProblemKind.UNREACHABLE and not problem.is_unseen
+    ]:
+        votes = f"{listing(unknown)} still {'votes' if len(unknown) == 1 else 'vote'}"
+        return f"kvtop cannot see whether {votes}. If not, the cluster has no node to spare."
     return "The cluster cannot lose another node."
 
 
