@@ -59,19 +59,7 @@ def test_the_latency_thresholds_change_no_cause(name: str, monkeypatch: pytest.M
     assert len(causes) <= 1, causes
 
 
-_WITH_A_GAP_IN_THE_TAIL = pytest.mark.xfail(
-    reason="the program's work does not fill a gap in a tail; here it would blame long polls",
-    strict=True,
-)
-
-
-@pytest.mark.parametrize(
-    "name",
-    [
-        pytest.param(name, marks=[_WITH_A_GAP_IN_THE_TAIL] if name == "ok-consul" else [])
-        for name in CASES
-    ],
-)
+@pytest.mark.parametrize("name", CASES)
 def test_leaving_out_the_traced_requests_makes_no_unknown_cause_known(
     name: str, tmp_path: Path
 ) -> None:

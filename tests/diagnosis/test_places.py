@@ -247,6 +247,13 @@ def test_goroutines_at_a_full_channel_are_described_with_its_reader() -> None:
     assert "waits for a response" in other_side(scenario) and "pass" in other_side(scenario)
 
 
+def test_goroutines_in_a_rate_limiter_sleep_although_the_process_calls_a_server() -> None:
+    limiter = "golang.org/x/time/rate.(*Limiter).wait", "runtime.selectgo", "runtime.gopark"
+    scenario = async_server(**CALLS_UPSTREAM)
+    scenario.tasks(3, "runtime.goexit", "net/http.HandlerFunc.ServeHTTP", "main.load", *limiter)
+    assert scenario.rule_ids == ["sleep"]
+
+
 def test_a_program_with_many_named_functions_is_not_said_to_have_no_symbols() -> None:
     scenario = cpu_bound().cpu_samples(300, "[unknown 0x15ae0] /usr/bin/bash")
     for step in range(10):

@@ -17,7 +17,8 @@ A request is slow if it takes at least `SLOW_SECONDS` (50 ms).
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import islice
 from math import inf
 from operator import attrgetter
 
@@ -27,6 +28,10 @@ from kvtop.analysis.requests.long_polls import are_long_polls, long_poll_routes
 from kvtop.model.events import ObservedExchange, ServedRequests
 from kvtop.model.state.run_state import RunState
 from kvtop.util.latency import SLOW_SECONDS
+
+_MAX_CANDIDATES_OF_CALL = 64
+"""How many slow requests of a batch are compared with a call that has no parent. This bounds the
+work for a hostile recording."""
 
 
 class ClientWaits(Struct, frozen=True):
@@ -97,7 +102,7 @@ def _seconds_of_slow_requests(intervals: Sequence[ServedRequests]) -> float:
 def _observed_in_detail(
     state: RunState, first: float, last: float
 ) -> tuple[list[ObservedExchange], list[ObservedExchange]]:
-    """Return two lists: the individually traced slow requests, and their calls to servers."""
+    """Return two lists: the individually traced slow requests, and the calls during them."""
     batches = [
         batch
         for batch in state.requests.observed.items
@@ -113,8 +118,18 @@ def _observed_in_detail(
             if not request.is_unanswered or batch is batches[-1]
         }
         requests += slow.values()
-        calls += (call for call in batch.exchanges if call.is_call and call.parent in slow)
+        calls += (call for call in batch.exchanges if call.is_call and _may_delay(call, slow))
     return requests, calls
+
+
+def _may_delay(call: ObservedExchange, slow: Mapping[int, ObservedExchange]) -> bool:
+    """Return whether a call may be one of a slow request's. The tracer cannot link every call."""
+    if call.parent:
+        return call.parent in slow
+    return any(
+        request.pid == call.pid and request.read <= call.began and call.responded <= request.ended
+        for request in islice(slow.values(), _MAX_CANDIDATES_OF_CALL)
+    )
 
 
 def _covered_seconds(exchanges: Iterable[ObservedExchange]) -> dict[int, float]:

@@ -205,7 +205,7 @@ def _find_hidden_wait_of_loop(
     if process.upstream_wait_share and not process.is_server:
         return HiddenWait(ThreadState.UPSTREAM, process.upstream_wait_share)
     # Calls to other servers account for most of the clients' wait.
-    if process.upstream_wait_share > MIN_UPSTREAM_COVERAGE * share:
+    if process.clients_upstream_share > MIN_UPSTREAM_COVERAGE * share:
         return HiddenWait(ThreadState.UPSTREAM, share)
     if has_function and not stack.in_event_loop:
         return _TRULY_IDLE

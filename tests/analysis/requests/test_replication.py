@@ -89,11 +89,11 @@ def test_the_requests_own_sleep_stays_what_it_is() -> None:
     assert phases(part=InState(KernelState.SLEEP, 0.024)) == {Phase.WORKING: 24}
 
 
-def test_the_requests_own_timed_wait_after_the_commit_stays_its_own() -> None:
+def test_the_requests_own_timed_wait_stays_its_own() -> None:
     """That is how Java sleeps. The stack of the request's thread then names the function."""
     part = InState(KernelState.FUTEX_TIMED, 0.024)
 
-    assert phases([("a", 1, 2), ("b", 1, 2)], part, has_timer=False)[Phase.WORKING] == 23
+    assert phases([("a", 1, 2), ("b", 1, 2)], part, has_timer=False) == {Phase.WORKING: 24}
 
 
 def test_work_that_another_thread_begins_is_no_wait_for_the_heartbeat() -> None:

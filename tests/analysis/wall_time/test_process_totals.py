@@ -6,8 +6,10 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from kvtop.analysis.timeline import timeline_of
+from kvtop.analysis.wall_time.client_latency import ClientWaits
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.model.events import OTHER_THREADS, KernelState
 from kvtop.model.profile.ring import SampleFilter
@@ -27,6 +29,12 @@ def totals(seconds: Iterable[Mapping[str, Any]]) -> ProcessTotals:
 def test_a_range_without_intervals_has_no_totals() -> None:
     state = Scenario(seconds=1).process({}).state
     assert timeline_of(state).processes(SampleFilter(2.0, 3.0)) == []
+
+
+def test_a_poll_that_finds_a_pending_call_does_not_overrule_the_tracer() -> None:
+    polled = totals([{"polls": 4, "upstream": "10.0.0.5:80"}] * 10)
+    traced = replace(polled, traced_waits=ClientWaits(1.0, upstream_share=0.01))
+    assert (polled.clients_upstream_share, traced.clients_upstream_share) == (1.0, 0.01)
 
 
 def test_each_interval_with_a_slow_response_counts_as_waiting_time() -> None:

@@ -73,6 +73,7 @@ GO = Language(
         task_states={
             r"sql\.\(\*DB\)\.conn>\w+\.sel": ThreadState.CONNECTION,
             r"sync\.\(\*(RW)?Mutex": ThreadState.LOCK,
+            r"time/rate\.\(\*Limiter\)\.[Ww]ait": ThreadState.SLEEP,
             r"runtime\.chansend": ThreadState.QUEUE,
             r"poll\.\(\*FD\)\.Write": ThreadState.OUTPUT,
             r"exec\.\(\*Cmd\)": ThreadState.CHILD,
