@@ -123,7 +123,15 @@ class HttpServer:
         with suppress(OSError):  # This includes TimeoutError.
             async with asyncio.timeout(_CONNECTION_SECONDS):
                 request = await _read_request(connection)
-                await asyncio.get_running_loop().sock_sendall(connection, self.respond(request))
+                if reason := self.refusal(connection):
+                    response = text_response(HTTPStatus.FORBIDDEN, reason)
+                else:
+                    response = self.respond(request)
+                await asyncio.get_running_loop().sock_sendall(connection, response)
+
+    def refusal(self, connection: socket.socket) -> str:
+        """Return why this client must not be served, or "". By default, every client is served."""
+        return ""
 
     def respond(self, request: h11.Request | None) -> bytes:
         """Return the complete response to a request. None stands for a malformed one."""

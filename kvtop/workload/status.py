@@ -15,6 +15,11 @@ _Count = Annotated[int, Meta(ge=0, le=_MAX_NUMBER)]
 _Seconds = Annotated[float, Meta(ge=0, le=_MAX_NUMBER)]
 _Exponent = Annotated[int, Meta(ge=0, le=64)]
 
+UNPROVEN = (
+    "has new or copied data: until it has caught up, its vote counts only if all voters are running"
+)
+"""What it means that a node is unproven, as a phrase to print after its name."""
+
 
 def node_name(node: int) -> str:
     """Return the display name for a node ID."""
@@ -93,11 +98,19 @@ class NodeReport(Struct, frozen=True):
     first_commit_seconds: _Seconds | None = None
     """The time from the leader's election until it first committed an entry, and so could serve.
     None on other nodes."""
+    unproven: bool = False
+    """Whether the node's data is new, restored or copied, and the node has not caught up yet."""
+    removed: tuple[_Count, ...] = ()
+    """The IDs of former members, which cannot be used again."""
 
     @property
     def problem(self) -> str:
         """Why this node fails its health check, or "" if it passes."""
-        return self.failure or ("" if self.leader else "knows no leader")
+        if self.failure:
+            return self.failure
+        if self.unproven:
+            return "is catching up" if self.leader else f"knows no leader, and {UNPROVEN}"
+        return "" if self.leader else "knows no leader"
 
     def to_json(self) -> dict[str, Any]:
         """Return the report as plain data for `json.dumps`."""

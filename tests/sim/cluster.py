@@ -7,8 +7,9 @@ import random
 from collections.abc import Callable, Iterable, Sequence
 
 from kvtop.workload.raft.core import Raft, bootstrap
-from kvtop.workload.raft.types import Entry, RaftMessage
+from kvtop.workload.raft.types import Entry, RaftMessage, RaftSnapshot, SnapshotMeta
 from tests.sim.invariants import ALL, Invariant, Violation
+from tests.sim.machine import Machine
 from tests.sim.network import Network
 from tests.sim.node import Node
 from tests.sim.parameters import NORMAL_DISK_LATENCY, TICK, NetworkQuality, Parameters
@@ -48,10 +49,19 @@ class Cluster:
         self._on_restore = [invariant.on_restore for invariant in self.invariants]
         self.nodes: list[Node] = []
         voters = range(self.parameters.voters)
+        self.backup: RaftSnapshot | None = None
+        """The snapshot that the voters were restored from, if any."""
+        if self.parameters.is_restored:
+            meta = SnapshotMeta(1, 0, bootstrap(voters).config)
+            self.backup = RaftSnapshot(meta, Machine(applied=1).to_snapshot())
         for node_id in voters:
             self.nodes.append(Node(self, node_id, bootstrap(voters)))
         for _ in range(self.parameters.spares):
-            self.nodes.append(Node(self, len(self.nodes), bootstrap(())))
+            self.add_spare()
+
+    def add_spare(self) -> None:
+        """Start an empty node with a new ID, which is not a member yet."""
+        self.nodes.append(Node(self, len(self.nodes), bootstrap(())))
 
     # Virtual time
 
@@ -114,6 +124,13 @@ class Cluster:
         """The running leader with the highest term, if there is one."""
         leaders = [node for node in self.nodes if node.is_leader]
         return max(leaders, key=lambda node: node.raft.term, default=None)
+
+    def form(self) -> None:
+        """Run on a reliable network until the voters of the new cluster are durably proven."""
+        quality, self.network.quality = self.network.quality, NetworkQuality()
+        voters = self.nodes[: self.parameters.voters]
+        self.run_until(lambda: not any(node.disk.state.hard_state.is_unproven for node in voters))
+        self.network.quality = quality
 
     def isolate(self, node: int) -> None:
         self.network.partition([node], [other.id for other in self.nodes])

@@ -26,6 +26,7 @@ from kvtop.workload.storage.persister import (
     SnapshotFailed,
     make_log_write,
 )
+from kvtop.workload.storage.snapshots import save_snapshot
 from kvtop.workload.storage.wal import FIRST_BATCH
 from tests.sim.files import Killed, PageCache
 from tests.sim.invariants import Violation
@@ -81,11 +82,11 @@ class Disk:
 
     def __init__(self, name: str, meta: SnapshotMeta) -> None:
         self.queue: deque[Ready] = deque()
-        self._name = name
+        self.name = name
         self._rng = random.Random(f"disk of {name}")
         self.is_corrupted = False
         self._empty_snapshot = RaftSnapshot(meta, b"")
-        self.state = DurableState(HardState(), self._empty_snapshot, [])
+        self.state = DurableState(HardState(is_unproven=True), self._empty_snapshot, [])
         self._allowed_states = [self.state]
         """The states that the next recovery is allowed to find."""
         parent = _TMPFS if _TMPFS.exists() else None
@@ -96,6 +97,25 @@ class Disk:
         self._persisters: list[Persister] = []
         self._reports: list[PersisterEvent] = []
         self.close = weakref.finalize(self, _remove, root, self._persisters)
+
+    def restore(self, backup: RaftSnapshot) -> None:
+        """Put a backup on this empty disk, as ``--restore`` does."""
+        directory = self._root / "snapshots"
+        directory.mkdir()
+        with self.files:
+            save_snapshot(directory, backup.meta, [backup.data])
+        self.state.snapshot = backup
+
+    def copy(self, name: str, is_in_use: bool) -> Disk:
+        """Return a new disk with a copy of the files."""
+        copy = Disk(name, self._empty_snapshot.meta)
+        copy.files.copy_from(self._root, copy._root)
+        states = [self.state] if is_in_use else self._allowed_states
+        copy._allowed_states = [state.copy() for state in states]
+        copy.state = copy._allowed_states[0]
+        for state in copy._allowed_states:
+            state.hard_state = state.hard_state._replace(is_unproven=True)
+        return copy
 
     def start(self) -> None:
         """Recover, possibly with crashes along the way, and compare the result to the model."""
@@ -108,7 +128,7 @@ class Disk:
         self.state = DurableState(recovered.hard_state, snapshot, recovered.entries)
         if self.state not in self._allowed_states:
             expected = " or ".join(map(str, self._allowed_states))
-            raise Violation(f"Durability: {self._name} found {self.state}, not {expected}")
+            raise Violation(f"Durability: {self.name} found {self.state}, not {expected}")
         self._allowed_states = [self.state]
 
     def _recover(self) -> Recovered | None:

@@ -12,14 +12,17 @@ from __future__ import annotations
 import errno
 import os
 import random
+import shutil
 from collections.abc import Callable
+from itertools import count
 from pathlib import Path
 
-from kvtop.workload.storage import persister
+from kvtop.workload.storage import origin, persister
 
 _PAGE_BYTES = 4096
 _SECTOR_BYTES = 512
 _PWRITE, _RENAME, _UNLINK = os.pwrite, os.rename, os.unlink
+_INODES = count(1)
 
 
 class Killed(BaseException):
@@ -27,7 +30,9 @@ class Killed(BaseException):
 
 
 class _File:
-    def __init__(self, durable: bytes = b"") -> None:
+    def __init__(self, durable: bytes = b"", inode: int = 0) -> None:
+        self.inode = inode or next(_INODES)
+        """Identifies the file, even after a power loss has rewritten the real one."""
         self.durable = durable
         """The file's contents on the simulated disk."""
         self.lost_pages: set[int] = set()
@@ -65,6 +70,7 @@ class PageCache:
         self._patch(os, "rename", self._rename)
         self._patch(os, "unlink", self._unlink)
         self._patch(persister, "start_thread", _run_synchronously)
+        self._patch(origin, "fingerprint", self._fingerprint)
 
     def __exit__(self, *error: object) -> None:
         for module, name, original in self._originals:
@@ -90,9 +96,23 @@ class PageCache:
                         file.durable = self._torn(file.durable, path.read_bytes())
                     path.unlink()
             for name, file in entries.items():
-                entries[name] = surviving[f"{directory}/{name}"] = _File(file.durable)
+                entries[name] = surviving[f"{directory}/{name}"] = _File(file.durable, file.inode)
                 Path(directory, name).write_bytes(file.durable)
         self._files = surviving
+
+    def copy_from(self, other: Path, root: Path) -> None:
+        """Copy the log and the snapshots in the directory ``other`` to ``root``, durably."""
+        for name in ("log", "snapshots"):
+            if not (other / name).exists():
+                continue
+            directory = shutil.copytree(other / name, root / name)
+            for path in directory.iterdir():
+                self._files[str(path)] = _File(path.read_bytes())
+            self._durable_entries[str(directory)] = self._entries_of(str(directory))
+
+    def _fingerprint(self, segment: Path) -> bytes:
+        # The fixed size keeps a seed's run independent of the runs before it.
+        return b"%020d" % self._files[str(segment)].inode
 
     def _torn(self, durable: bytes, written: bytes) -> bytes:
         """Return a file in which each changed sector may or may not have reached the disk."""

@@ -79,7 +79,7 @@ class OneVote(Invariant):
 
     def __init__(self, cluster: Cluster) -> None:
         super().__init__(cluster)
-        self._votes: dict[tuple[int, int, int], int] = {}
+        self._votes: dict[tuple[str, int], int] = {}
 
     def on_message(self, message: RaftMessage) -> None:
         if isinstance(message, Vote):
@@ -88,8 +88,8 @@ class OneVote(Invariant):
             candidate = message.receiver
         else:
             return
-        disk = self.cluster.nodes[message.sender].disk_count
-        other = self._votes.setdefault((message.sender, disk, message.term), candidate)
+        disk = self.cluster.nodes[message.sender].disk.name
+        other = self._votes.setdefault((disk, message.term), candidate)
         self.require(
             other == candidate,
             f"node {message.sender} votes for {other} and {candidate} in term {message.term}",
@@ -297,6 +297,17 @@ class Monotonic(Invariant):
         )
 
 
+class StaysProven(Invariant):
+    """A node that keeps its disk never becomes unproven, which would cost availability.
+
+    `Disk` checks the same for restarts.
+    """
+
+    def after_event(self, node: Node) -> None:
+        if node.raft.nonce and not node.disk.state.hard_state.is_unproven:
+            self.require(node.lost_disk, f"node {node.id} lacks entries that it has acknowledged")
+
+
 ALL: tuple[type[Invariant], ...] = (
     ElectionSafety,
     OneVote,
@@ -307,4 +318,5 @@ ALL: tuple[type[Invariant], ...] = (
     LeaderCompleteness,
     StateMachineSafety,
     Monotonic,
+    StaysProven,
 )

@@ -4,15 +4,27 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 
+from msgspec.structs import replace
+
 from kvtop.workload.raft.core import Raft, bootstrap
-from kvtop.workload.raft.membership import ConfigHistory
-from kvtop.workload.raft.types import ChangeKind, ChangeRefused, ConfigChange, NotLeader
+from kvtop.workload.raft.membership import apply_change, majority
+from kvtop.workload.raft.types import (
+    ChangeKind,
+    ChangeRefused,
+    ConfigChange,
+    Configuration,
+    NotLeader,
+)
 from tests.sim.cluster import Cluster
+from tests.sim.disk import Disk
 from tests.sim.node import Node
 from tests.sim.parameters import TICK, random_quality
+
+_MAX_NODES = 10
+_RETRY_DELAY = 20_000
 
 
 class Nemesis:
@@ -23,6 +35,9 @@ class Nemesis:
         self.counts: Counter[str] = Counter()
         self.stopped = False
         self._rng = random.Random(f"nemesis {cluster.seed}")
+        self._is_reusing_number = False
+        self._voter_sets = {frozenset(range(cluster.parameters.voters))}
+        """The voters of every configuration that was ever proposed."""
         faults: list[tuple[Callable[[], bool], int]] = [
             (self.crash, 4),
             (self.crash_leader, 4),
@@ -30,7 +45,10 @@ class Nemesis:
             (self.lose_power, 2),
             (self.lose_power_after_restart, 4),
             (self.fail_sync, 2),
-            (self.lose_disk, 2),
+            (self.lose_disk, 3),
+            (self.restore_again, 6),
+            (self.put_back_copy, 3),
+            (self.reuse_number, 1),
             (self.flip_bit, 2),
             (self.burst, 2),
             (self.crash_in_burst, 3),
@@ -196,73 +214,110 @@ class Nemesis:
         node.disk.files.fail_sync = True
         return self._end_later(node.start_if_down)
 
-    def lose_disk(self) -> bool:
-        """Restart a voter with an empty disk and its original configuration."""
-        node = self._crash_expendable_voter()
-        if node is None:
-            return False
-        node.lost_disk = True
-        node.replace_disk(node.bootstrap_meta)
-        self._end_later(node.start_if_down)
-        self._replace(node)
-        return True
-
-    def flip_bit(self) -> bool:
-        """Crash a voter and corrupt its log. It must not restart with entries missing."""
-        node = self._crash_expendable_voter()
-        if node is None:
-            return False
-        node.disk.flip_bit()
-        node.start()
-        if not node.up:
-            self._replace(node)
-        return True
-
-    def _crash_expendable_voter(self) -> Node | None:
-        """Crash and return a voter whose data the cluster can afford to lose, if there is one."""
-        nodes = self.cluster.nodes
-        leader = self.cluster.leader
-        if leader is None or any(node.lost_disk or node.is_paused for node in nodes):
-            # A paused node may have a membership change in its backlog.
-            return None
-        if any(len(node.raft.configuration.voters) in (1, 2) for node in nodes):
-            # Even an uncommitted change can leave two voters, which both have to be available.
-            return None
-        voters = [nodes[voter] for voter in leader.raft.configuration.voters]
-        for state in (node.disk.state for node in voters):
-            config = ConfigHistory(state.base, state.snapshot.meta.config, state.entries).current
-            if not config.bootstrapped.issuperset(leader.raft.configuration.voters):
-                # This node does not know that all voters have data, so it could mistake an empty
-                # disk for a new node.
-                return None
-        node = self._rng.choice(voters)
-        if node.up:
-            node.crash()
-        return node
-
-    def _replace(self, node: Node) -> None:
-        """Remove a node from the cluster, then restart it empty. Retries until that is done."""
-        leader = self.cluster.leader
-        if leader is not None and leader is not node:
-            raft = leader.raft
-            if node.id in raft.configuration.members:
-                self._on_leader(
-                    lambda raft: raft.propose_config(ConfigChange(ChangeKind.REMOVE, node.id))
-                )
-            elif raft.configuration == raft.snapshot_meta(raft.applied_index).config:
-                if node.up:
-                    node.crash()
-                node.replace_disk(bootstrap(()))
-                node.start()
-                node.lost_disk = False
-                return
-        self.cluster.after(100_000, lambda: self._replace(node))
-
     def skew_clock(self) -> bool:
         """Make one clock run at between half and twice the normal speed."""
         node = self._rng.choice(self.cluster.nodes)
         node.tick_interval = int(TICK * 2 ** self._rng.uniform(-1, 1))
         return True
+
+    # Loss of data
+
+    def lose_disk(self) -> bool:
+        """Restart a node with an empty disk, with its original configuration or as a joiner."""
+        node = self._choose_victim()
+        if node is None:
+            return False
+        meta = self._rng.choice((node.bootstrap_meta, bootstrap(())))
+        return self._restart_on(node, node.new_disk(meta))
+
+    def restore_again(self) -> bool:
+        """Restart a node of a restored cluster from the same backup."""
+        node = self._choose_victim()
+        if node is None or self.cluster.backup is None or not node.bootstrap_meta.config.voters:
+            return False
+        return self._restart_on(node, node.new_disk(node.bootstrap_meta, self.cluster.backup))
+
+    def put_back_copy(self) -> bool:
+        """Copy a node's files, whether it is running or not, and later restart it from the copy."""
+        node = self._choose_victim()
+        if node is None:
+            return False
+        copy = node.copy_disk()
+
+        def put_back() -> None:
+            if self._may_lose_data(node):
+                self._restart_on(node, copy)
+
+        return self._end_later(put_back)
+
+    def reuse_number(self) -> bool:
+        """Replace a voter while a minority is down, and start an empty node under its ID."""
+        leader = self.cluster.leader
+        if leader is None or self._is_reusing_number or len(self.cluster.nodes) >= _MAX_NODES:
+            return False
+        voters = sorted(leader.raft.configuration.voters)
+        self._rng.shuffle(voters)
+        victim, *absent = (self.cluster.nodes[voter] for voter in voters[: (len(voters) + 1) // 2])
+        if not self._may_lose_data(victim):
+            return False
+        for node in absent:
+            if node.up:
+                node.crash()
+        self._is_reusing_number = True
+        self.cluster.add_spare()
+        self._keep_trying(self._reuse_number(victim, self.cluster.nodes[-1], absent))
+        return True
+
+    def _reuse_number(self, victim: Node, spare: Node, absent: list[Node]) -> Iterator[None]:
+        while spare.id not in self._committed_config().members:
+            self._change(ConfigChange(ChangeKind.ADD_VOTER, spare.id))
+            yield
+        while victim.id in self._committed_config().members:
+            self._change(ConfigChange(ChangeKind.REMOVE, victim.id))
+            yield
+        if self._may_lose_data(victim):
+            victim.replace_disk(victim.new_disk(bootstrap(())))
+            self._change(ConfigChange(ChangeKind.ADD_VOTER, victim.id))
+        for node in (victim, *absent):
+            node.start_if_down()
+        self._cut([node.id for node in (victim, *absent)])
+        self._is_reusing_number = False
+
+    def _committed_config(self) -> Configuration:
+        raft = max((node.raft for node in self.cluster.nodes), key=lambda raft: raft.log.committed)
+        return raft._configs.at(raft.log.committed)
+
+    def _keep_trying(self, steps: Iterator[None]) -> None:
+        """Run a fault of several steps, which yields whenever it has to wait."""
+        with suppress(StopIteration):
+            if not self.stopped:
+                next(steps)
+                self.cluster.after(_RETRY_DELAY, lambda: self._keep_trying(steps))
+
+    def flip_bit(self) -> bool:
+        """Crash a node and corrupt its log. It must not restart with entries missing."""
+        node = self._choose_victim()
+        if node is None or not node.up:
+            return False
+        node.crash()
+        node.disk.flip_bit()
+        node.start()
+        return node.up or self._restart_on(node, node.new_disk(bootstrap(())))
+
+    def _restart_on(self, node: Node, disk: Disk) -> bool:
+        node.replace_disk(disk)
+        return self._end_later(node.start_if_down)
+
+    def _choose_victim(self) -> Node | None:
+        return self._choose([node for node in self.cluster.nodes if self._may_lose_data(node)])
+
+    def _may_lose_data(self, node: Node) -> bool:
+        return all(self._majority_has_data(voters, node) for voters in self._voter_sets)
+
+    def _majority_has_data(self, voters: frozenset[int], victim: Node | None = None) -> bool:
+        """Return whether the store's one assumption holds, even if ``victim`` loses its data."""
+        nodes = [self.cluster.nodes[voter] for voter in voters]
+        return sum(node is not victim and not node.lost_disk for node in nodes) >= majority(voters)
 
     # Administration
 
@@ -288,10 +343,21 @@ class Nemesis:
 
     def change_members(self) -> bool:
         """Add, promote, demote or remove a random node."""
-        if any(node.lost_disk for node in self.cluster.nodes):
-            return False
         node = self._rng.choice(self.cluster.nodes).id
         kind = self._rng.choice(
             (ChangeKind.ADD_VOTER, ChangeKind.ADD_VOTER, ChangeKind.ADD_LEARNER, ChangeKind.REMOVE)
         )
-        return self._on_leader(lambda raft: raft.propose_config(ConfigChange(kind, node)))
+        return self._change(ConfigChange(kind, node))
+
+    def _change(self, change: ConfigChange) -> bool:
+        def propose(raft: Raft) -> None:
+            config = replace(raft.configuration, removed=frozenset())  # The leader checks those.
+            voters = apply_change(config, change).voters
+            if not self._majority_has_data(voters):
+                raise ChangeRefused("too many of the new voters have lost data")
+            raft.propose_config(change)
+            self._voter_sets.add(voters)
+            if change.kind is ChangeKind.REMOVE and len(self.cluster.nodes) < _MAX_NODES:
+                self.cluster.add_spare()
+
+        return self._on_leader(propose)

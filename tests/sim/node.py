@@ -8,7 +8,6 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from kvtop.workload.raft.core import Raft, Settings
-from kvtop.workload.raft.log import EntriesLost
 from kvtop.workload.raft.types import (
     Entry,
     NotLeader,
@@ -31,7 +30,6 @@ Reply = Callable[[bool, Result], None]
 """A callback that takes whether a request succeeded, and its result. A failed write may still take
 effect."""
 
-_RESTART_DELAY = 100_000
 _SYNCS_PER_SNAPSHOT = 3
 
 
@@ -42,12 +40,12 @@ class Node:
         self.cluster = cluster
         self.id = id
         self.bootstrap_meta = meta
-        """The configuration that the node starts with if its disk is empty."""
-        self.disk = Disk(f"node {id} of {cluster.seed}", meta)
-        self.disk_count = 1
-        """The number of disks that the node has had, including the current one."""
-        self.lost_disk = False
-        """Whether the node has lost its data and has not yet rejoined as a new member."""
+        """The configuration that the node was first started with."""
+        self.disk_count = 0
+        """The number of disks that were made for the node, including copies."""
+        self.disk = self.new_disk(meta, cluster.backup if meta.config.voters else None)
+        self._lost_through: int | None = None
+        """The cluster's commit index when the node lost data. None once it has caught up."""
         self.disk_latency = cluster.parameters.disk_latency
         self.tick_interval = TICK
         self.incarnation = 0
@@ -63,6 +61,16 @@ class Node:
         """Whether the process is stopped. Its events pile up until it resumes."""
         return self._backlog is not None
 
+    @property
+    def lost_disk(self) -> bool:
+        """Whether the node has lost data, and has not yet durably caught up."""
+        state = self.disk.state
+        if self._lost_through is not None and not state.hard_state.is_unproven:
+            has_caught_up = self.up and self.raft.log.committed > self._lost_through
+            if has_caught_up and state.base + len(state.entries) > self._lost_through:
+                self._lost_through = None
+        return self._lost_through is not None
+
     def start(self) -> None:
         """Recover from the disk and start. The node stays down if its log is corrupted."""
         try:
@@ -70,7 +78,6 @@ class Node:
         except DamagedLog:
             if not self.disk.is_corrupted:
                 raise
-            self.lost_disk = True
             return
         parameters = self.cluster.parameters
         self.incarnation += 1
@@ -121,12 +128,28 @@ class Node:
         self.incarnation += 1
         self.disk.crash(self._syncing, power_loss)
 
-    def replace_disk(self, meta: SnapshotMeta) -> None:
-        """Install an empty disk. The node must be down."""
-        self.disk.close()
-        self.bootstrap_meta = meta
+    def new_disk(self, meta: SnapshotMeta, backup: RaftSnapshot | None = None) -> Disk:
+        """Return a disk for this node that is empty, or holds only a backup."""
+        disk = Disk(self._next_disk_name(), meta)
+        if backup is not None:
+            disk.restore(backup)
+        return disk
+
+    def copy_disk(self) -> Disk:
+        """Return a copy of the node's files as they are now."""
+        return self.disk.copy(self._next_disk_name(), is_in_use=self.up)
+
+    def _next_disk_name(self) -> str:
         self.disk_count += 1
-        self.disk = Disk(f"node {self.id} of {self.cluster.seed}, disk {self.disk_count}", meta)
+        return f"node {self.id} of {self.cluster.seed}, disk {self.disk_count}"
+
+    def replace_disk(self, disk: Disk) -> None:
+        """Kill the process if it is running, and swap its disk for another one."""
+        if self.up:
+            self.crash()
+        self.disk.close()
+        self.disk = disk
+        self._lost_through = max(node.raft.log.committed for node in self.cluster.nodes)
 
     def pause(self) -> None:
         self._backlog = []
@@ -189,14 +212,7 @@ class Node:
         if self._backlog is not None:
             self._backlog.append(self._in_this_incarnation(action))
             return
-        try:
-            action()
-        except EntriesLost:
-            if self.raft.log.last_index:
-                raise
-            # The node lost its disk, or got a late message that was meant for its old one.
-            self.crash()
-            self.cluster.after(_RESTART_DELAY, self.start_if_down)
+        action()
         if self.up:
             self._handle_all_ready()
             self.cluster.check(self)

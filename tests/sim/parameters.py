@@ -27,6 +27,8 @@ class Parameters:
     voters: int = 3
     spares: int = 0
     """Running nodes outside the initial configuration, which the nemesis can add."""
+    is_restored: bool = False
+    """Whether the voters start from a backup."""
 
     # Passed to the Raft core
     election_ticks: int = 10
@@ -61,6 +63,9 @@ class Parameters:
     fault_gap: tuple[int, int] = (40_000, 400_000)
     faults: tuple[str, ...] = ()
     """Names of `Nemesis` methods, used equally often. Empty selects a random mix of all."""
+    is_formed_first: bool = False
+    """Whether the first election is over before the faults begin. It needs all voters, so faults
+    can delay it for much of a run."""
     duration: int = 2_500_000
     """How long faults are injected."""
 
@@ -91,6 +96,8 @@ class Parameters:
             network=random_quality(rng),
             fault_gap=rng.choice(((5_000, 80_000), (20_000, 200_000), (50_000, 500_000))),
             batch_window=rng.choice((0, 500, 10_000)),
+            is_restored=rng.random() < 0.3,
+            is_formed_first=rng.random() < 0.7,
         )
 
 

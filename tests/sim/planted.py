@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 from dataclasses import dataclass, field
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -17,8 +18,9 @@ from kvtop.workload.raft.types import (
     AppendEntries,
     AppendEntriesReply,
     ConfigChange,
+    Configuration,
     EntryKind,
-    HardState,
+    Heartbeat,
     InstallSnapshot,
     PreVote,
     RaftMessage,
@@ -37,7 +39,7 @@ class VoteNotPersisted(Raft):
         ready = super().ready()
         if ready is None or ready.hard_state is None:
             return ready
-        return replace(ready, hard_state=HardState(ready.hard_state.term, None))
+        return replace(ready, hard_state=ready.hard_state._replace(vote=None))
 
 
 class TermNotPersisted(Raft):
@@ -79,7 +81,7 @@ class CommitOfOldTerm(Raft):
     """Figure 8: entries of earlier terms are committed by counting replicas."""
 
     def _maybe_commit(self) -> None:
-        self.log.commit_to(quorum_index(self.configuration.voters, self._match_of))
+        self.log.commit_to(quorum_index(self.configuration.voters, self._match_of, self.unproven))
 
 
 class StaleTailKept(Raft):
@@ -249,6 +251,55 @@ class NoOpMissing(Raft):
                 self.log.truncate_from(last)
 
 
+class EmptyDiskTrusted(Raft):
+    """A node with an empty log counts toward a majority, as in the paper."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        if self.log.last_index == 0:
+            self.nonce = 0
+
+
+class BackupTrusted(Raft):
+    """A node that was just restored from a backup counts toward a majority."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        if (self.log.last_index, self.log.last_term) == (1, 0):
+            self.nonce = 0
+
+
+class CopyTrusted(Raft):
+    """A node that finds entries on its disk counts toward a majority, even if they are a copy."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        if self.log.last_term:
+            self.nonce = 0
+
+
+class ProvenByAnyLeader(Raft):
+    """A node counts as proven as soon as it hears from a leader."""
+
+    def _on_heartbeat(self, message: Heartbeat) -> None:
+        super()._on_heartbeat(replace(message, is_proven=True))
+
+
+class RemovedNumberReused(Raft):
+    """A removed ID can be added again, and the node that joins under it is trusted at once.
+
+    Both are needed to lose a write, because the quorum rule also covers a reused ID.
+    """
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        if not self.configuration.voters:
+            self.nonce = 0
+
+    def _append_config(self, config: Configuration) -> int:
+        return super()._append_config(replace(config, removed=frozenset()))
+
+
 @dataclass(frozen=True, slots=True)
 class PlantedBug:
     """A bug, and how the simulator is expected to find it."""
@@ -269,6 +320,17 @@ def _planted(bug: type[Raft], detected_by: str, **overrides: object) -> PlantedB
 
 
 _CONTESTED_ELECTIONS = {"pre_vote": False, "election_ticks": 4, "heartbeat_ticks": 1}
+_LOST_WRITE = (
+    "LeaderCompleteness ElectionSafety StateMachineSafety CommittedImmutable LogCorrupted "
+    "Linearizability"
+)
+_DATA_LOSSES = (
+    (EmptyDiskTrusted, "lose_disk"),
+    (BackupTrusted, "restore_again"),
+    (CopyTrusted, "put_back_copy"),
+    (RemovedNumberReused, "reuse_number"),
+)
+"""Each way to lose data, with the bug that switches its protection off."""
 
 BUGS: tuple[PlantedBug, ...] = (
     _planted(
@@ -298,7 +360,7 @@ BUGS: tuple[PlantedBug, ...] = (
         fault_gap=(20_000, 120_000),
     ),
     _planted(StaleTailKept, "LogMatching"),
-    _planted(CommitBeyondMatched, "StateMachineSafety CommittedImmutable EntriesLost"),
+    _planted(CommitBeyondMatched, "StateMachineSafety CommittedImmutable StaysProven"),
     _planted(AckBeforeSync, "CommittedOnQuorum"),
     _planted(VoteBeforeSync, "Monotonic"),
     _planted(LeaderCountsUnsynced, "CommittedOnQuorum"),
@@ -317,11 +379,11 @@ BUGS: tuple[PlantedBug, ...] = (
         fault_gap=(5_000, 80_000),
     ),
     _planted(ReadBeforeOwnCommit, "Linearizability"),
-    _planted(TruncateOnStaleAppend, "CommittedOnQuorum Liveness EntriesLost"),
+    _planted(TruncateOnStaleAppend, "CommittedOnQuorum Liveness StaysProven"),
     _planted(NoConsistencyCheck, "LogMatching StateMachineSafety"),
     _planted(
         OldTermAccepted,
-        "LogCorrupted LogMatching CommittedImmutable StateMachineSafety EntriesLost",
+        "LogCorrupted LogMatching CommittedImmutable StateMachineSafety StaysProven",
         voters=3,
         spares=0,
         faults=("isolate_in_burst", "isolate_leader", "pause_leader"),
@@ -359,7 +421,7 @@ BUGS: tuple[PlantedBug, ...] = (
     ),
     _planted(
         OldProgressKept,
-        "CommittedImmutable CommittedOnQuorum EntriesLost LeaderCompleteness StateMachineSafety",
+        "CommittedImmutable CommittedOnQuorum StaysProven LeaderCompleteness StateMachineSafety",
         **_CONTESTED_ELECTIONS,
         voters=5,
         spares=0,
@@ -378,5 +440,27 @@ BUGS: tuple[PlantedBug, ...] = (
         clients=6,
         think_time=2_000,
         duration=300_000,
+    ),
+    _planted(
+        ProvenByAnyLeader,
+        f"{_LOST_WRITE} CommittedOnQuorum",
+        voters=3,
+        spares=0,
+        check_quorum=False,
+        is_formed_first=True,
+        faults=("lose_disk", "isolate_leader", "partition"),
+        fault_gap=(20_000, 200_000),
+    ),
+    *(
+        _planted(
+            bug,
+            _LOST_WRITE,
+            voters=voters,
+            is_restored=bug is BackupTrusted,
+            faults=(fault, "crash_leader", "partition"),
+            fault_gap=(5_000, 80_000),
+        )
+        for bug, fault in _DATA_LOSSES
+        for voters in (3, 5)
     ),
 )

@@ -68,6 +68,8 @@ def simulate(
 
 
 def _run(cluster: Cluster) -> Report:
+    if cluster.parameters.is_formed_first:
+        cluster.form()
     clients = ClientPool(cluster)
     nemesis = Nemesis(cluster)
     cluster.run(cluster.parameters.duration)

@@ -11,10 +11,12 @@ from tests.sim.runner import Failure, simulate
 _MAX_SEEDS = 200
 _FIRST_SEEDS = {
     "LongerLogWins": 20,
-    "VotesOfOldTermCount": 40,
-    "CommitOfOldTerm": 151,
-    "OldProgressKept": 83,
+    "VotesOfOldTermCount": 125,
+    "CommitOfOldTerm": 347,
+    "OldProgressKept": 112,
     "ReadWithoutQuorum": 11,
+    "MembersChangeTogether": 26,
+    "ProvenByAnyLeader": 43,
     "ReadsPostponeHeartbeats": 3,
 }
 """Shortcuts for bugs that few seeds expose. They only save time: any starting seed should work."""

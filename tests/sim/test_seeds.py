@@ -41,11 +41,6 @@ def test_seeds_pass(first: int, record_property: Callable[[str, object], None]) 
     record_property("measured", f"{seeds}: {operations} operations, {faults} injected faults")
 
 
-def test_a_restarted_leader_does_not_refill_a_lost_disk() -> None:
-    """In this seed, the node got 7 of 8 committed entries back, and then won an election."""
-    assert simulate(20064).faults["lose_disk"]
-
-
 @pytest.mark.slow
 @pytest.mark.live
 def test_sample_covers_every_fault_and_message_type() -> None:
@@ -55,7 +50,7 @@ def test_sample_covers_every_fault_and_message_type() -> None:
         for report in reports(first):
             faults += report.faults
             messages += report.messages
-    assert len(faults) == 21
+    assert len(faults) == 24
     assert len(messages) == 11
 
 

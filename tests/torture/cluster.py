@@ -113,6 +113,7 @@ class TortureCluster:
         }
         self._processes: dict[int, subprocess.Popen[bytes]] = {}
         self._joining: set[int] = set()
+        self._guest_addresses: dict[int, NodeAddress] = {}
 
     @property
     def running(self) -> list[int]:
@@ -149,14 +150,25 @@ class TortureCluster:
             )
         self.start_count += 1
 
+    def start_guest(self) -> int:
+        """Start a node with a new ID, which can join and has no proxies, and return the ID."""
+        node = self.size + len(self._guest_addresses)
+        self._guest_addresses[node] = NodeAddress("127.0.0.1", free_ports(1)[0])
+        self._joining.add(node)
+        self.start_node(node)
+        return node
+
+    def dismiss_guest(self, node: int) -> None:
+        self.kill(node)
+        del self._processes[node]
+
     def _command(self, node: int) -> list[str]:
-        peers = {
-            peer: address if peer == node else self._links[node, peer].address
-            for peer, address in self.addresses.items()
-        }
+        own_address = self._guest_addresses.get(node) or self.addresses[node]
+        peers = self.addresses | {node: own_address}
+        peers |= {peer: link.address for (own, peer), link in self._links.items() if own == node}
         command = [
             *(sys.executable, "-m", "kvtop.workload.node.main", "--id", str(node), "--control"),
-            *("--peers", _format_addresses(peers), "--listen", str(self.addresses[node])),
+            *("--peers", _format_addresses(peers), "--listen", str(own_address)),
             *("--resp", _format_addresses(dict(enumerate(self.resp_addresses)))),
             *("--dir", str(self._data_directory(node)), "--parent", str(os.getpid())),
             # Small limits make snapshots and segment rotation frequent.
@@ -196,10 +208,18 @@ class TortureCluster:
         resource.prlimit(self._processes[node].pid, resource.RLIMIT_FSIZE, (limit, limit))
 
     def erase_data(self, node: int, join: bool = False) -> None:
-        """Delete the data of a dead node. With ``join``, it restarts as a new member."""
+        """Delete the data of a dead node. With ``join``, it restarts without initial voters."""
         shutil.rmtree(self._data_directory(node), ignore_errors=True)
         if join:
             self._joining.add(node)
+
+    def copy_data(self, node: int) -> None:
+        """Copy the data of a dead node, for `put_back_copy`."""
+        shutil.copytree(self._data_directory(node), self._directory / "copy")
+
+    def put_back_copy(self, node: int) -> None:
+        self.erase_data(node)
+        (self._directory / "copy").rename(self._data_directory(node))
 
     def flip_bit(self, node: int, rng: random.Random) -> None:
         """Corrupt one bit in the last WAL segment of a dead node."""

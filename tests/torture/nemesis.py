@@ -30,7 +30,7 @@ from tests.torture.cluster import TortureCluster
 _LONGER_THAN_AN_ELECTION = (0.7, 2.0)
 """The range of seconds for faults that must outlast the election timeout of 0.25 to 0.5 s."""
 _FAILURE_DETECTION_SECONDS = 5.0
-"""The time that a node gets to notice a full disk or the loss of its data."""
+"""The time that a node gets to notice a full disk."""
 _MAX_FAULT_SECONDS = 45.0
 """The timeout for a single fault. Replacing a node, the longest fault, takes about 3 s on an idle
 machine."""
@@ -77,6 +77,7 @@ class Nemesis:
             "torn log": self.tear_log,
             "full disk": self.fill_disk,
             "lost disk": self.lose_disk,
+            "old copy": self.put_back_copy,
             "flipped bit": self.flip_bit,
             "member change": self.change_member,
             "transfer": self.transfer_leadership,
@@ -212,51 +213,52 @@ class Nemesis:
         return has_failed
 
     async def lose_disk(self) -> bool:
-        """Restart a node without its data. It must refuse to vote, and is then replaced."""
+        """Restart a node without its data, and wait until it has caught up."""
         node = self._random_node()
         self._cluster.kill(node)
         self._cluster.erase_data(node)
-        self._cluster.start_node(node)
-        has_failed = await self._wait_for_failure(node)
-        await self._replace(node)
-        return has_failed
+        await self._start_and_catch_up(node)
+        return True
+
+    async def put_back_copy(self) -> bool:
+        """Restart a node from an outdated copy of its data, and wait until it has caught up."""
+        node = self._random_node()
+        self._cluster.kill(node)
+        self._cluster.copy_data(node)
+        await self._start_and_catch_up(node)
+        await self._sleep(0.2, 1.0)
+        self._cluster.kill(node)
+        self._cluster.put_back_copy(node)
+        await self._start_and_catch_up(node)
+        return True
 
     async def flip_bit(self) -> bool:
-        """Corrupt a node's log. If the node refuses to start, it is replaced."""
+        """Corrupt a node's log. If the node refuses to start, it joins again without data."""
         node = self._random_node()
         self._cluster.kill(node)
         self._cluster.flip_bit(node, self._rng)
         self._cluster.start_node(node)
         while await self._fetch_status(node) is None:
             if node in self._cluster.dead:
-                await self._replace(node)
+                self._cluster.erase_data(node, join=True)
+                await self._start_and_catch_up(node)
                 return True
         return False
 
     # Administration
 
     async def change_member(self) -> bool:
-        """Remove a member and add it again."""
-        node = self._random_node()
-        is_removed = await self._try_change(Change.REMOVE, node)
+        """Add a voter with a new ID, and remove it again."""
+        node = self._cluster.start_guest()
+        await self._change(Change.ADD_LEARNER, node)
+        await self._change(Change.ADD_VOTER, node)
         await self._sleep(0.2, 1.0)
-        await self._add_member(node)
-        return is_removed
+        await self._change(Change.REMOVE, node)
+        self._cluster.dismiss_guest(node)
+        return True
 
     async def transfer_leadership(self) -> bool:
         return await self._try_change(Change.TRANSFER, self._random_node())
-
-    async def _replace(self, node: int) -> None:
-        """Replace a node with an empty one that has the same ID, as an operator would."""
-        self._cluster.kill(node)
-        await self._change(Change.REMOVE, node)
-        self._cluster.erase_data(node, join=True)
-        self._cluster.start_node(node)
-        await self._add_member(node)
-
-    async def _add_member(self, node: int) -> None:
-        await self._change(Change.ADD_LEARNER, node)
-        await self._change(Change.ADD_VOTER, node)
 
     async def _change(self, kind: Change.Kind, node: int) -> None:
         while not await self._try_change(kind, node):  # noqa: ASYNC110
@@ -266,12 +268,15 @@ class Nemesis:
         try:
             await self._clerk.change(kind, node)
         except ClerkError as error:
-            # An earlier attempt may have succeeded without a response. A node whose removal was
-            # refused is still a voter, and need not be added.
-            return "no effect" in str(error) or "already a voter" in str(error)
+            return "no effect" in str(error)  # An earlier attempt succeeded without a response.
         return True
 
     # Helpers
+
+    async def _start_and_catch_up(self, node: int) -> None:
+        self._cluster.start_node(node)
+        while (status := await self._fetch_status(node)) is None or status.unproven:
+            await self._sleep(0.1, 0.3)
 
     async def _wait_for_failure(self, node: int) -> bool:
         """Return whether the node reports a failure, or exits, within the allowed time."""

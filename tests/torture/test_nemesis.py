@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from kvtop.workload.clerk.clerk import Refused
+from kvtop.workload.clerk.clerk import OutcomeUnknown, Refused
 from kvtop.workload.rpc.peers import NodeAddress
 from tests.torture.nemesis import Nemesis
 
@@ -21,15 +21,13 @@ async def nemesis(monkeypatch: pytest.MonkeyPatch) -> Nemesis:
     return Nemesis(cluster, random.Random(0))
 
 
-async def test_a_member_change_ends_if_the_removal_is_refused(nemesis: Nemesis) -> None:
-    refusals = [
-        Refused("no majority would be left"),
-        Refused("node 0 is already a voter"),
-        Refused("this change would have no effect"),
-    ]
-    nemesis._clerk = Mock(change=AsyncMock(side_effect=refusals))
+async def test_a_member_change_ends_if_a_response_is_lost(nemesis: Nemesis) -> None:
+    outcomes = [None, OutcomeUnknown(), Refused("this change would have no effect"), None]
+    change = AsyncMock(side_effect=outcomes)
+    nemesis._clerk = Mock(change=change)
 
-    assert not await nemesis.change_member()
+    assert await nemesis.change_member()
+    assert change.await_count == len(outcomes)
 
 
 async def test_a_fault_that_does_not_end_fails_the_run(

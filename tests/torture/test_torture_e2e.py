@@ -34,6 +34,7 @@ async def run_torture(*arguments: str) -> tuple[int, str]:
         "tune,pause leader",
         "pause all",
         "full disk,lost disk",
+        "old copy,member change",
         "torn log,abusive clients",
     ],
 )

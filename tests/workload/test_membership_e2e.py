@@ -161,27 +161,17 @@ async def test_new_node_catches_up_by_snapshot_and_replaces_a_voter(members: Nod
     assert "Traceback" not in "".join(map(members.log_text, range(4)))
 
 
-async def test_voter_that_lost_its_disk_fails_until_it_is_replaced(members: NodeProcesses) -> None:
+async def test_voter_that_lost_its_disk_catches_up_and_counts_again(members: NodeProcesses) -> None:
     members.kill(1)
     members.erase_data(1)
-    members.start(1, range(3))
+    members.start(1, range(3), "--join")
+    await members.wait_for(1, lambda status: status.keys == KEY_COUNT and not status.unproven)
 
-    failure = (await members.wait_for(1, lambda status: bool(status.failure))).failure
-    assert "remove this node from the cluster" in failure.lower()
-    assert failure in members.log_text(1)
-    command = [sys.executable, "-m", "kvtop", "kv", "status", "--target", str(members.addresses[1])]
-    kv_status = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True)
-    assert failure in kv_status.stdout
+    members.kill(0)
 
-    members.kill(1)
-    async with members.clerk(0, 2) as clerk:
-        await members.change(clerk, Change.REMOVE, 1)
-        members.erase_data(1)
-        members.start(1, range(3), "--join")
-        await members.change(clerk, Change.ADD_LEARNER, 1)
-        await members.wait_for(1, lambda status: status.keys == KEY_COUNT)
-        await members.change(clerk, Change.ADD_VOTER, 1)
-    await members.wait_for(1, lambda status: status.voters == (0, 1, 2) and not status.failure)
+    async with members.clerk(1, 2) as clerk:
+        await clerk.put(b"late", b"1")
+        assert await clerk.get(b"key7") == b"7"
 
 
 @pytest.mark.slow

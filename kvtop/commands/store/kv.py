@@ -20,8 +20,7 @@ from kvtop.report.blocks import Table, number_columns, text_columns
 from kvtop.report.text import print_blocks
 from kvtop.util.formatting import duration_text
 from kvtop.util.sanitize import safe_text
-from kvtop.workload.clerk.clerk import Clerk, ClerkError, Cluster
-from kvtop.workload.rpc.channel import Channel, RpcError
+from kvtop.workload.clerk.clerk import Clerk, ClerkError, Cluster, fetch_report
 from kvtop.workload.rpc.kv_pb2 import Change
 from kvtop.workload.rpc.peers import NodeAddress
 from kvtop.workload.status import NodeReport
@@ -32,7 +31,6 @@ Operation = Callable[[argparse.Namespace, Addresses], Coroutine[Any, Any, int]]
 
 _DEFAULT_DEADLINE_SECONDS = 10.0
 _MAX_DISCOVERY_SECONDS = 5.0
-_STATUS_TIMEOUT_SECONDS = 1.0
 _STATUS_COLUMNS = (
     *text_columns("Node", "Role"),
     *number_columns("Term", "Commit", "Applied", "Keys", "fsync p99"),
@@ -217,6 +215,8 @@ async def _status(arguments: argparse.Namespace, addresses: Addresses) -> int:
             print(json.dumps(fields))
         elif failure:
             problems.append(safe_text(f"{name}: {failure}"))
+        elif isinstance(response, NodeReport) and response.unproven:
+            problems.append(f"{name}: {response.problem}")
     if not arguments.json:
         print_blocks(Table(_STATUS_COLUMNS, list(map(_status_row, reports))))
     for problem in problems:
@@ -269,26 +269,13 @@ def _node_problem(
 
 
 async def _poll_nodes(addresses: Addresses) -> dict[int, NodeReport | BaseException]:
-    requests = map(_request_status, addresses.values())
+    requests = map(fetch_report, addresses.values())
     responses = await asyncio.gather(*requests, return_exceptions=True)
     return dict(zip(addresses, responses, strict=True))
 
 
 def _successful(responses: dict[int, NodeReport | BaseException]) -> list[NodeReport]:
     return [response for response in responses.values() if isinstance(response, NodeReport)]
-
-
-async def _request_status(address: NodeAddress) -> NodeReport:
-    channel = Channel(address.host, address.port)
-    try:
-        if not await channel.wait_connected(_STATUS_TIMEOUT_SECONDS):
-            raise ClerkError(f"{address} {channel.problem}")
-        response = await channel.call("status", b"", _STATUS_TIMEOUT_SECONDS)
-        return NodeReport.from_json(json.loads(response))
-    except (RpcError, ValueError) as error:
-        raise ClerkError(f"{address}: {error}") from None
-    finally:
-        channel.close()
 
 
 def _encode(argument: str) -> bytes:

@@ -19,8 +19,11 @@ from kvtop.config.settings import UsageError, prepare_store_directory
 from kvtop.config.values import MAX_PORT, InvalidValue, data_directory, integer, user_path
 from kvtop.util.process import NODE_MODULE, module_command
 from kvtop.util.signals import not_ignored, stop_ignoring
-from kvtop.workload.clerk.clerk import ClerkError, discover
+from kvtop.workload.clerk.clerk import ClerkError, discover, fetch_report
+from kvtop.workload.raft.membership import refuse_removed
+from kvtop.workload.raft.types import ChangeRefused
 from kvtop.workload.rpc.peers import NodeAddress, read_addresses
+from kvtop.workload.status import NodeReport
 from kvtop.workload.storage.backup import restore
 from kvtop.workload.storage.directory import Identity, lock_directory, read_identity
 from kvtop.workload.storage.snapshots import DamagedSnapshot, open_snapshot
@@ -111,6 +114,8 @@ def run(arguments: argparse.Namespace) -> int:
         # A node that has joined before only needs to restart.
         if arguments.join and read_identity(directory / f"node{arguments.node}") is None:
             commands[arguments.node] += asyncio.run(_join_options(config, arguments.node))
+    except ChangeRefused as error:
+        raise UsageError(f"{error}.") from None
     except (ClerkError, DamagedSnapshot, OSError, ValueError) as error:
         return fail(error)
     return _run_nodes(commands)
@@ -175,11 +180,17 @@ def _restore(path: Path, config: ClusterConfig, directory: Path, nodes: list[int
 
 
 async def _join_options(config: ClusterConfig, node: int) -> list[str]:
-    """Return the flags that make a node join the running cluster. Raises ClerkError."""
+    """Return the flags that make a node join the running cluster.
+
+    Raises ClerkError, or ChangeRefused if the node's number was removed from the cluster.
+    """
     others = [address for other, address in config.addresses.items() if other != node]
     if not others:
         raise ClerkError(f"node {node} is the only node in the file: nothing to join")
     cluster = await discover(others)
+    for report in await asyncio.gather(*map(fetch_report, others), return_exceptions=True):
+        if isinstance(report, NodeReport) and report.cluster == cluster.cluster:
+            refuse_removed(node, report.removed)
     peers = read_addresses(cluster) | {node: config.nodes[node].address}
     return ["--join", "--cluster", str(cluster.cluster), "--peers", _format_peers(peers)]
 

@@ -8,6 +8,7 @@ in flight at a time. For more, use several clerks on one `Cluster`, whose connec
 from __future__ import annotations
 
 import asyncio
+import json
 import math
 import random
 import threading
@@ -19,10 +20,12 @@ from google.protobuf.message import DecodeError
 from msgspec import Struct
 
 from kvtop.util.async_tasks import cancel
+from kvtop.workload.node.limits import MAX_COMMAND_BYTES, SIZE_LIMITS
 from kvtop.workload.rpc import kv_pb2 as kv
 from kvtop.workload.rpc.channel import CallFailed, Channel, DeadlineExceeded, NotConnected, RpcError
 from kvtop.workload.rpc.peers import NodeAddress, read_addresses
 from kvtop.workload.rpc.results import EXECUTED_STATUSES, parse_result
+from kvtop.workload.status import NodeReport
 
 ATTEMPT_SECONDS = 1.0
 """The initial timeout of one attempt at a request. It doubles after each timeout, since the
@@ -168,6 +171,20 @@ async def _fetch_members(target: NodeAddress, deadline: float) -> kv.Members:
         channel.close()
 
 
+async def fetch_report(address: NodeAddress) -> NodeReport:
+    """Ask one node for its status. Raises ClerkError."""
+    channel = Channel(address.host, address.port)
+    try:
+        if not await channel.wait_connected(ATTEMPT_SECONDS):
+            raise ClerkError(f"{address} {channel.problem}")
+        response = await channel.call("status", b"", ATTEMPT_SECONDS)
+        return NodeReport.from_json(json.loads(response))
+    except (RpcError, ValueError) as error:
+        raise ClerkError(f"{address}: {error}") from None
+    finally:
+        channel.close()
+
+
 def _parse_members(body: bytes) -> kv.Members:
     """Parse a node's response. Raises DecodeError if it is malformed, empty or truncated."""
     members = kv.Members.FromString(body)
@@ -281,6 +298,9 @@ class Clerk:
                     continue
 
     async def _call(self, method: str, body: bytes, retryable: bool) -> kv.Result:
+        if len(body) > MAX_COMMAND_BYTES:
+            # The node checks the limits, but closes the connection if a request exceeds a frame.
+            raise Refused(SIZE_LIMITS)
         timeout = ATTEMPT_SECONDS + len(body) / _MIN_BYTES_PER_SECOND
         request = _Request(method, body, retryable, timeout)
         deadline = self._loop.time() + self._deadline

@@ -14,6 +14,11 @@ MAX_KEY_BYTES = 64 << 10
 MAX_VALUE_BYTES = 8 << 20
 MAX_COMMAND_BYTES = MAX_VALUE_BYTES + MAX_KEY_BYTES + 1024
 """The maximum size of a command: the largest key and value, plus room for the other fields."""
+SIZE_LIMITS = (
+    f"too large: a key may have at most {MAX_KEY_BYTES} bytes, and a value at most "
+    f"{MAX_VALUE_BYTES} bytes"
+)
+"""The error message for a key, a value or a whole command that exceeds its limit."""
 MAX_READ_BYTES = 12 << 20
 """The maximum total size of the values that one read returns. The response must fit in an RPC
 frame."""
@@ -66,8 +71,9 @@ def _operation_error(command: kv.Command) -> str:
 
 
 def _size_error(command: kv.Command, size: int) -> str:
-    if size > MAX_COMMAND_BYTES:
-        return f"a value, or a whole command, may have at most {MAX_VALUE_BYTES} bytes"
-    if len(command.key) > MAX_KEY_BYTES:
-        return f"a key may have at most {MAX_KEY_BYTES} bytes"
-    return ""
+    is_too_large = (
+        size > MAX_COMMAND_BYTES
+        or len(command.key) > MAX_KEY_BYTES
+        or (size > MAX_VALUE_BYTES and len(command.value) > MAX_VALUE_BYTES)
+    )
+    return SIZE_LIMITS if is_too_large else ""

@@ -35,7 +35,7 @@ from kvtop.workload.resp.server import RespServer
 from kvtop.workload.rpc.peers import NodeAddress, parse_address, parse_peers
 from kvtop.workload.rpc.provider import MAX_CONNECTIONS, Provider
 from kvtop.workload.rpc.secret import SECRET_VARIABLE
-from kvtop.workload.status import NodeReport, node_name
+from kvtop.workload.status import UNPROVEN, NodeReport, node_name
 from kvtop.workload.storage.directory import DirectoryInUse
 from kvtop.workload.storage.snapshots import DamagedSnapshot
 from kvtop.workload.storage.wal import SEGMENT_SIZE, DamagedLog
@@ -57,6 +57,9 @@ event loop after each system call."""
 _RESTART_DELAY_SECONDS = 1.0
 """The pause before a node that ran out of memory restarts. It lets the log thread finish and other
 programs free memory."""
+_WAIT_NOTICE_SECONDS = 5.0
+"""How long an unproven node waits for a leader before it logs why there may be none. Nodes that are
+started together need less."""
 
 logger = logging.getLogger("node")
 
@@ -119,6 +122,7 @@ class Node:
         self._logged_role: tuple[RaftRole, int, str | None] | None = None
         self._reported_term = 0
         self._reported_problem = ""
+        self._wait_notice: asyncio.TimerHandle | None = None
         self.server = KvServer(options, self._report_changes)
         self.provider = Provider()
         KvService(self.server, self.report).register(self.provider)
@@ -126,6 +130,7 @@ class Node:
             self.report,
             partial(request_totals, self.server),
             (listen.host, options.peers[options.id].host),
+            is_shared=bool(self.provider.secret),
         )
         password = os.environ.get(PASSWORD_VARIABLE, "").encode()
         commands = RespCommands(self.server, resp, self.report)
@@ -164,9 +169,19 @@ class Node:
             index = recovered.snapshot.meta.index if recovered.snapshot else 0
             template = "recovered %d entries after index %d in %.2f s"
             logger.info(template, len(recovered.entries), index, recovered.seconds)
+        self._wait_notice = asyncio.get_running_loop().call_later(
+            _WAIT_NOTICE_SECONDS, self._explain_wait
+        )
+
+    def _explain_wait(self) -> None:
+        raft = self.server.raft
+        if raft.hard_state.is_unproven and raft.leader is None and raft.configuration.voters:
+            logger.warning("%s %s", node_name(raft.id), UNPROVEN)
 
     async def stop(self) -> None:
         """Close the ports and stop the replica."""
+        if self._wait_notice is not None:
+            self._wait_notice.cancel()
         await self.provider.stop()
         await self.resp_server.stop()
         await self.status.stop()
@@ -204,7 +219,7 @@ class Node:
                 _write_event(event="failure", text=problem)
                 logger.error("%s: %s", name, problem)
             else:
-                logger.info("%s has disk space again", name)
+                logger.info("%s can write again", name)
 
     def _log_role(self, raft: Raft) -> None:
         leader = None if raft.leader is None else node_name(raft.leader)

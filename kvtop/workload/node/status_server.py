@@ -21,6 +21,7 @@ from kvtop.util.histogram import Histogram
 from kvtop.util.http_server import HttpServer, encode_response, text_response
 from kvtop.workload.node.kvserver import KvServer
 from kvtop.workload.raft.types import RaftRole
+from kvtop.workload.rpc.owner import is_trusted, peer_user
 from kvtop.workload.rpc.provider import Provider
 from kvtop.workload.status import NodeReport, PeerProgress, RequestTotals, node_name
 
@@ -79,6 +80,8 @@ def build_report(server: KvServer, provider: Provider, started: float) -> NodeRe
         leader_seconds=None if server.elected_at is None else now - server.elected_at,
         campaign_seconds=server.campaign_seconds,
         first_commit_seconds=server.first_commit_seconds,
+        unproven=raft.hard_state.is_unproven,
+        removed=tuple(sorted(config.removed)),
     )
 
 
@@ -118,11 +121,24 @@ class StatusServer(HttpServer):
         report: Callable[[], NodeReport],
         totals: Callable[[], RequestTotals],
         names: Collection[str] = (),
+        is_shared: bool = False,
     ) -> None:
-        """Create the server. ``names`` are DNS names by which clients may address this node."""
+        """Create the server. ``names`` are DNS names by which clients may address this node.
+
+        Unless ``is_shared`` is set, only this user and root are served.
+        """
         super().__init__(self._status_page, (*names, socket.gethostname()))
         self._report = report
         self._totals = totals
+        self._is_shared = is_shared
+
+    def refusal(self, connection: socket.socket) -> str:
+        """Refuse other users, unless the store is shared. Raises OSError."""
+        if self._is_shared or is_trusted(
+            peer_user(connection.getsockname(), connection.getpeername())
+        ):
+            return ""
+        return "The store belongs to another user."
 
     def _status_page(self, path: bytes) -> bytes:
         if path == b"/status":

@@ -77,8 +77,9 @@ class RaftBase:
         self._rng = rng
         self._configs = ConfigHistory(snapshot.index, snapshot.config, entries)
         self._writes = UnsyncedWrites(hard_state)
-        self._leader_commit = 0
-        """The highest commit index in any AppendEntries received. It may exceed the local log."""
+        self.nonce = self._draw_nonce() if hard_state.is_unproven else 0
+        """0 if this node is proven (see `membership`). Otherwise a random number that is new at
+        each start, and tells the node's messages from those that it sent before it lost data."""
 
         # Snapshots
         self._snapshot = snapshot
@@ -99,6 +100,8 @@ class RaftBase:
 
         # Elections
         self._votes: dict[int, bool] = {}
+        self._voter_nonces: dict[int, int] = {}
+        """The nonce of each unproven node in ``_votes``."""
         self._election_elapsed = 0
         """Ticks since the election timer was reset. On a leader, since the last quorum check."""
         self._election_timeout = 0
@@ -106,7 +109,9 @@ class RaftBase:
         # Leader only
         self.peers: dict[int, Progress] = {}
         """One entry per other member of the configuration. Empty unless this node is leader."""
-        self._removed_peers: set[int] = set()
+        self.unproven: dict[int, int] = {}
+        """The members that are known to be unproven, each with the index of the entry that will
+        prove it. This node may be one of them."""
         self.committed_by = settings.id
         """The node whose acknowledgment or sync last advanced the commit index, for tracing."""
         self._thrifty_quorum: list[int] = []
@@ -133,7 +138,10 @@ class RaftBase:
     @property
     def hard_state(self) -> HardState:
         """The current term and vote. They may not be durable yet."""
-        return HardState(self.term, self.vote)
+        return HardState(self.term, self.vote, self.nonce != 0)
+
+    def _draw_nonce(self) -> int:
+        return self._rng.randrange(1, 1 << 64)
 
     def _send(self, message: RaftMessage, after_sync: bool = False) -> None:
         """Queue a message for the next Ready.
@@ -148,7 +156,8 @@ class RaftBase:
             self._messages_after_sync.append(message)
 
     def _is_hard_state_durable(self) -> bool:
-        return self._writes.durable_hard_state == (self.term, self.vote)
+        durable = self._writes.durable_hard_state
+        return durable.term == self.term and durable.vote == self.vote
 
     def _reset_election_timer(self) -> None:
         """Draw a new random timeout, which makes split votes rare (section 5.2)."""
@@ -168,17 +177,26 @@ class RaftBase:
         A leader can commit entries of earlier terms only together with one of its own (section
         5.4.2), and does not know the true commit index before that (section 8).
         """
+        voter_nonces = self._voter_nonces
         self._enter_role(RaftRole.LEADER, self.id)
         self._heartbeat_elapsed = 0
-        no_op_index = self._append(EntryKind.NOOP, (b"",))
-        self._update_peers(no_op_index)
+        if self.log.last_index:
+            index = self._append_no_op()
+        else:
+            # A node that joins with an empty directory learns the members only from the log.
+            index = self._append_config(self.configuration)
+        self._update_peers(index)
+        for node in voter_nonces.keys() & self.peers.keys():
+            self.peers[node].nonce = voter_nonces[node]
+        self.unproven = dict.fromkeys(voter_nonces.keys() & {self.id, *self.peers}, index)
 
     def _enter_role(self, role: RaftRole, leader: int | None) -> None:
         self.role = role
         self.leader = leader
         self._votes = {}
+        self._voter_nonces = {}
         self.peers = {}
-        self._removed_peers = set()
+        self.unproven = {}
         self._reads = ReadRounds()
         self._transferee = None
         self._reset_election_timer()
@@ -197,22 +215,19 @@ class RaftBase:
         others = self.configuration.members - {self.id}
         for node in self.peers.keys() - others:
             del self.peers[node]
-            self._removed_peers.add(node)
+            self.unproven.pop(node, None)
         for node in sorted(others - self.peers.keys()):
             self.peers[node] = Progress(next_index)
         self._open_log_to_all_peers()
-
-    def _known_stored_index(self, node: int) -> int:
-        progress = self.peers.get(node)
-        if progress is not None and progress.match:
-            return progress.match
-        return 1 if node in self.configuration.bootstrapped else 0
 
     def _append(self, kind: EntryKind, batch: Sequence[bytes]) -> int:
         first = self.log.last_index + 1
         term = self.term
         self.log.append([Entry(index, term, kind, data) for index, data in enumerate(batch, first)])
         return first
+
+    def _append_no_op(self) -> int:
+        return self._append(EntryKind.NOOP, (b"",))
 
     def _append_config(self, config: Configuration) -> int:
         index = self._append(EntryKind.CONFIG, (encode_configuration(config),))

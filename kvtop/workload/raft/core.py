@@ -53,9 +53,6 @@ impossible.
 """
 
 _FROM_LEADER = (AppendEntries, Heartbeat, InstallSnapshot)
-_WITH_STORED_INDEX = (*_FROM_LEADER, PreVote, Vote)
-"""The message types that carry ``stored_index``: the requests whose replies count toward a
-quorum."""
 _TO_LEADER = (AppendEntriesReply, HeartbeatReply, InstallSnapshotReply)
 
 
@@ -105,17 +102,12 @@ class Raft(ElectionRules, FollowerRules, LeaderRules):
     def step(self, message: RaftMessage) -> None:
         """Handle a message. Messages may be late, duplicated or lost.
 
-        Raises EntriesLost or LogCorrupted if this node's data cannot be trusted.
+        Raises LogCorrupted if this node's data cannot be trusted.
         """
         if message.term != self.term and not self._reconcile_term(message):
             return
         if isinstance(message, _TO_LEADER) and self.role is not RaftRole.LEADER:
             return
-        if isinstance(message, _WITH_STORED_INDEX):
-            # A node that lost its disk must not vote, and must not take entries either. With part
-            # of the log it would pass for a slow follower, and could help to elect a leader that
-            # lacks the rest. Its log stays empty, so it also fails here after every restart.
-            self.log.require_index(message.stored_index)
         self._handlers[type(message)](message)
 
     def propose(self, data: bytes | Sequence[bytes]) -> int:
@@ -149,13 +141,7 @@ class Raft(ElectionRules, FollowerRules, LeaderRules):
             # Otherwise the changes of two leaders could have disjoint majorities. See Ongaro,
             # "bug in single-server membership changes", raft-dev mailing list, July 2015.
             raise ChangeRefused("this leader has not committed an entry of its term yet")
-        config = apply_change(self.configuration, change)
-        if change.node in self._removed_peers:
-            # The ID may now belong to an empty replacement. Only a new term keeps late messages
-            # from and to the old node apart from its own. The caller retries after the election.
-            self._become_candidate(transfer=True)
-            raise NotLeader(None)
-        index = self._append_config(config)
+        index = self._append_config(apply_change(self.configuration, change))
         self._update_peers(index)
         return index
 
@@ -165,8 +151,7 @@ class Raft(ElectionRules, FollowerRules, LeaderRules):
         Its whole log will be committed. This is unsafe if the other members ever run again with
         their data, because they could form a second majority.
         """
-        only_this_node = frozenset((self.id,))
-        self._append_config(Configuration(only_this_node, bootstrapped=only_this_node))
+        self._append_config(Configuration(frozenset((self.id,))))
 
     def transfer_leadership(self, to: int) -> None:
         """Make voter ``to`` the leader once it has the whole log (dissertation 3.10).
@@ -206,7 +191,7 @@ class Raft(ElectionRules, FollowerRules, LeaderRules):
                 self._on_match_advanced(self.id, index)
         if self.role is RaftRole.CANDIDATE and self._is_hard_state_durable():
             # If its own vote counted earlier, a sole voter could crash and lead one term twice.
-            self._count_vote(self.id, True)
+            self._count_vote(self.id, True, self.nonce)
 
     def applied(self, index: int) -> None:
         """Report that the state machine has applied all entries up to ``index``."""
@@ -250,7 +235,7 @@ class Raft(ElectionRules, FollowerRules, LeaderRules):
             self._broadcast_appends()
             if self._reads.waiting or self._reads.in_flight:
                 self._start_read_round()
-                reads = self._reads.take_confirmed(self.configuration.voters)
+                reads = self._reads.take_confirmed(self.configuration.voters, self.unproven)
         truncate_from, entries = self.log.take_unstable()
         committed = self.log.take_committed(self.settings.max_committed_per_ready)
         hard_state = self._take_changed_hard_state()
@@ -280,7 +265,7 @@ class Raft(ElectionRules, FollowerRules, LeaderRules):
         )
 
     def _take_changed_hard_state(self) -> HardState | None:
-        if self._reported_hard_state == (self.term, self.vote):
+        if self._reported_hard_state == (self.term, self.vote, self.nonce != 0):
             return None
         self._reported_hard_state = self.hard_state
         return self._reported_hard_state
@@ -322,9 +307,12 @@ class Raft(ElectionRules, FollowerRules, LeaderRules):
     def _reject_stale_term(self, message: RaftMessage) -> None:
         """Tell a stale leader or candidate the current term, so that it steps down."""
         if isinstance(message, _FROM_LEADER):
-            self._send(AppendEntriesReply(self.id, message.sender, self.term, False, 0))
+            reply = AppendEntriesReply(
+                self.id, message.sender, self.term, False, 0, nonce=self.nonce
+            )
+            self._send(reply)
         elif isinstance(message, Vote):
-            self._send(VoteReply(self.id, message.sender, self.term, False))
+            self._reply_to_vote(message, granted=False)
 
 
 def _has_hypothetical_term(message: RaftMessage) -> bool:

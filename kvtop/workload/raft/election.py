@@ -33,8 +33,6 @@ class ElectionRules(RaftBase):
             self._become_candidate()
 
     def _may_campaign(self) -> bool:
-        if self.log.last_index < self._leader_commit:
-            return False  # This node lacks committed entries, perhaps because it has just rejoined.
         if self.id in self.configuration.voters:
             return True
         # Until its removal is committed, this node may have the longest log, and then no other
@@ -45,9 +43,8 @@ class ElectionRules(RaftBase):
         self._enter_role(RaftRole.PRE_CANDIDATE, leader=None)
         last_index, last_term = self.log.last_index, self.log.last_term
         for node in self._other_voters():
-            stored = self._known_stored_index(node)
-            self._send(PreVote(self.id, node, self.term + 1, last_index, last_term, stored))
-        self._count_vote(self.id, True)
+            self._send(PreVote(self.id, node, self.term + 1, last_index, last_term))
+        self._count_vote(self.id, True, self.nonce)
 
     def _become_candidate(self, transfer: bool = False) -> None:
         """Start the next term. The node's own vote counts once it is durable (`Raft.persisted`)."""
@@ -56,18 +53,19 @@ class ElectionRules(RaftBase):
         self._enter_role(RaftRole.CANDIDATE, leader=None)
         last_index, last_term = self.log.last_index, self.log.last_term
         for node in self._other_voters():
-            stored = self._known_stored_index(node)
-            self._send(Vote(self.id, node, self.term, last_index, last_term, transfer, stored))
+            self._send(Vote(self.id, node, self.term, last_index, last_term, transfer, self.nonce))
 
     def _other_voters(self) -> list[int]:
         return sorted(self.configuration.voters - {self.id})
 
-    def _count_vote(self, voter: int, granted: bool) -> None:
+    def _count_vote(self, voter: int, granted: bool, nonce: int) -> None:
         self._votes.setdefault(voter, granted)
+        if nonce:
+            self._voter_nonces[voter] = nonce
         voters = self.configuration.voters
         supporters = {node for node, is_granted in self._votes.items() if is_granted}
         opponents = self._votes.keys() - supporters
-        if has_quorum(voters, supporters):
+        if has_quorum(voters, supporters, self._voter_nonces):
             if self.role is RaftRole.PRE_CANDIDATE:
                 self._become_candidate()
             else:
@@ -78,11 +76,11 @@ class ElectionRules(RaftBase):
     def _on_pre_vote_reply(self, message: PreVoteReply) -> None:
         expected_term = self.term + 1 if message.granted else self.term
         if self.role is RaftRole.PRE_CANDIDATE and message.term == expected_term:
-            self._count_vote(message.sender, message.granted)
+            self._count_vote(message.sender, message.granted, message.nonce)
 
     def _on_vote_reply(self, message: VoteReply) -> None:
-        if self.role is RaftRole.CANDIDATE:
-            self._count_vote(message.sender, message.granted)
+        if self.role is RaftRole.CANDIDATE and message.candidate_nonce == self.nonce:
+            self._count_vote(message.sender, message.granted, message.nonce)
 
     def _on_timeout_now(self, message: TimeoutNow) -> None:
         """Campaign at the leader's request, skipping the pre-vote (dissertation 3.10)."""
@@ -102,11 +100,6 @@ class ElectionRules(RaftBase):
 
     def _is_eligible(self, candidate: PreVote | Vote) -> bool:
         """Return whether the candidate's log qualifies it as leader (section 5.4.1)."""
-        is_joining = not self.configuration.voters
-        if is_joining and candidate.last_index == 0:
-            return False  # A running cluster has entries, so this candidate would found a new one.
-        if candidate.last_index < self._leader_commit:
-            return False  # The candidate lacks committed entries, even if this node's log does too.
         return self.log.is_up_to_date(candidate.last_index, candidate.last_term)
 
     def _on_pre_vote(self, message: PreVote) -> None:
@@ -115,12 +108,17 @@ class ElectionRules(RaftBase):
             return
         granted = is_later_term and self._is_eligible(message)
         term = message.term if granted else self.term
-        self._send(PreVoteReply(self.id, message.sender, term, granted))
+        self._send(PreVoteReply(self.id, message.sender, term, granted, self.nonce))
 
     def _on_vote(self, message: Vote) -> None:
         """Handle RequestVote (Figure 2, rule 2). Rule 1 is in `Raft._reconcile_term`."""
+        if message.nonce and self.vote == message.sender:
+            return  # The candidate may have forgotten that it has already led this term.
         granted = self.vote in (None, message.sender) and self._is_eligible(message)
         if granted:
             self.vote = message.sender
             self._reset_election_timer()
-        self._send(VoteReply(self.id, message.sender, self.term, granted))
+        self._reply_to_vote(message, granted)
+
+    def _reply_to_vote(self, vote: Vote, granted: bool) -> None:
+        self._send(VoteReply(self.id, vote.sender, self.term, granted, self.nonce, vote.nonce))

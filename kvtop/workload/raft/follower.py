@@ -42,7 +42,6 @@ class FollowerRules(RaftBase):
         """Handle AppendEntries (Figure 2, rules 2 to 5). Rule 1 is in `Raft._reconcile_term`."""
         if not self._follow_sender(message):
             return
-        self._leader_commit = max(self._leader_commit, message.commit)
         if not self._has_previous_entry(message):
             self._reject_append(message)
             return
@@ -50,7 +49,9 @@ class FollowerRules(RaftBase):
         # Entries past this index were not compared, and may differ from the leader's.
         last_matching = message.prev_index + len(message.entries)
         self.log.commit_to(min(message.commit, last_matching))
-        reply = AppendEntriesReply(self.id, message.sender, self.term, True, last_matching)
+        reply = AppendEntriesReply(
+            self.id, message.sender, self.term, True, last_matching, nonce=self.nonce
+        )
         self._send(reply, after_sync=True)
 
     def _has_previous_entry(self, message: AppendEntries) -> bool:
@@ -89,14 +90,21 @@ class FollowerRules(RaftBase):
             index=message.prev_index,
             conflict_index=conflict_index,
             conflict_term=conflict_term,
+            nonce=self.nonce,
         )
         self._send(reply)
 
     def _on_heartbeat(self, message: Heartbeat) -> None:
         if not self._follow_sender(message):
             return
-        self.log.commit_to(message.commit)
-        self._send(HeartbeatReply(self.id, message.sender, self.term, message.context))
+        if message.receiver_nonce == self.nonce:
+            if message.match > self.log.last_index:
+                self.nonce = self._draw_nonce()  # The whole disk was rolled back.
+            else:
+                self.log.commit_to(message.commit)
+                if message.is_proven:
+                    self.nonce = 0
+        self._send(HeartbeatReply(self.id, message.sender, self.term, message.context, self.nonce))
 
     def _on_install_snapshot(self, message: InstallSnapshot) -> None:
         """Handle one chunk of a snapshot (Figure 13)."""
@@ -133,6 +141,8 @@ class FollowerRules(RaftBase):
 
     def _reply_to_chunk(self, chunk: InstallSnapshot, offset: int, done: bool) -> None:
         index = chunk.meta.index
-        reply = InstallSnapshotReply(self.id, chunk.sender, self.term, index, offset, done)
+        reply = InstallSnapshotReply(
+            self.id, chunk.sender, self.term, index, offset, done, self.nonce
+        )
         # The final reply counts as an acknowledgment of all entries in the snapshot.
         self._send(reply, after_sync=done)

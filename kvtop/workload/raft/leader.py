@@ -1,7 +1,7 @@
 """How a leader replicates entries, advances the commit index and confirms reads (section 5.3).
 
-The leader tracks each peer in a `Progress`. An entry of its own term is committed once a majority
-of the voters has it on disk.
+The leader tracks each peer in a `Progress`. An entry of its own term is committed once a quorum
+(see `membership`) has it on disk.
 
 Replication is thrifty (Moraru et al., "There Is More Consensus in Egalitarian Parliaments", 2013):
 new entries go at once only to the fastest majority. The other peers get them on the next tick, in
@@ -11,8 +11,6 @@ until the next tick.
 """
 
 from __future__ import annotations
-
-from msgspec.structs import replace
 
 from kvtop.workload.raft.base import RaftBase
 from kvtop.workload.raft.membership import has_quorum, majority, quorum_index
@@ -24,7 +22,6 @@ from kvtop.workload.raft.types import (
     HeartbeatReply,
     InstallSnapshot,
     InstallSnapshotReply,
-    RaftMessage,
     TimeoutNow,
 )
 
@@ -62,16 +59,27 @@ class LeaderRules(RaftBase):
         active = {node for node, progress in self.peers.items() if progress.recent_active}
         for progress in self.peers.values():
             progress.start_quorum_interval()
-        return has_quorum(self.configuration.voters, active | {self.id})
+        return has_quorum(self.configuration.voters, active | {self.id}, self.unproven)
 
     # --- sending -------------------------------------------------------------------------------
 
     def _broadcast_heartbeat(self) -> None:
         for node, progress in self.peers.items():
+            self._send_heartbeat(node, progress)
+
+    def _send_heartbeat(self, node: int, progress: Progress) -> None:
+        heartbeat = Heartbeat(
+            self.id,
+            node,
+            self.term,
             # Beyond its match index, a follower's entries may differ from the committed ones.
-            commit = min(progress.match, self.log.committed)
-            stored = self._known_stored_index(node)
-            self._send(Heartbeat(self.id, node, self.term, commit, self._reads.round, stored))
+            commit=min(progress.match, self.log.committed),
+            context=self._reads.round,
+            match=progress.match,
+            receiver_nonce=progress.nonce,
+            is_proven=node not in self.unproven,
+        )
+        self._send(heartbeat)
 
     def _broadcast_appends(self) -> None:
         last_index, settings = self.log.last_index, self.settings
@@ -91,6 +99,7 @@ class LeaderRules(RaftBase):
         # The leader wins ties, because writing to its own disk needs no message.
         voters = sorted(self.configuration.voters, key=lambda node: node != self.id)
         voters.sort(key=self._match_of, reverse=True)
+        voters.sort(key=self.unproven.__contains__)
         self._thrifty_quorum = voters[: majority(voters)]
 
     def _send_append(self, node: int, progress: Progress, max_entries: int) -> None:
@@ -100,10 +109,8 @@ class LeaderRules(RaftBase):
             self._start_snapshot_transfer(node, progress)
             return
         entries, size = self.log.batch(progress.next, max_entries, self.settings.max_message_bytes)
-        commit, stored = self.log.committed, self._known_stored_index(node)
-        self._send(
-            AppendEntries(self.id, node, self.term, prev_index, prev_term, entries, commit, stored)
-        )
+        commit = self.log.committed
+        self._send(AppendEntries(self.id, node, self.term, prev_index, prev_term, entries, commit))
         if entries:
             progress.record_sent(prev_index + len(entries), size)
 
@@ -121,9 +128,8 @@ class LeaderRules(RaftBase):
             if transfer.meta != self._snapshot:
                 self._start_snapshot_transfer(node, progress)
             return
-        stored = self._known_stored_index(node)
         chunk = InstallSnapshot(
-            self.id, node, self.term, transfer.meta, transfer.offset, transfer.total, data, stored
+            self.id, node, self.term, transfer.meta, transfer.offset, transfer.total, data
         )
         self._send(chunk)
 
@@ -139,11 +145,34 @@ class LeaderRules(RaftBase):
 
     # --- replies -------------------------------------------------------------------------------
 
-    def _mark_active(self, reply: RaftMessage) -> Progress | None:
+    def _mark_active(
+        self, reply: AppendEntriesReply | HeartbeatReply | InstallSnapshotReply
+    ) -> Progress | None:
         progress = self.peers.get(reply.sender)
-        if progress is not None:
-            progress.recent_active = True
+        if progress is None:
+            return None
+        if reply.nonce != progress.nonce:
+            progress = self._on_new_nonce(reply.sender, reply.nonce)
+        progress.recent_active = True
         return progress
+
+    def _on_new_nonce(self, node: int, nonce: int) -> Progress:
+        """Return the peer's progress, which starts anew unless the peer has just been proven.
+
+        A late reply with an earlier nonce also ends up here. That costs only time, because the
+        acknowledgments under different nonces are never combined.
+        """
+        if not nonce and node not in self.unproven:
+            self.peers[node].nonce = 0
+            return self.peers[node]
+        self._reads.forget(node)
+        if nonce:
+            self.unproven[node] = self._append_no_op()
+            self._open_log_to_all_peers()
+        else:
+            del self.unproven[node]
+        self.peers[node] = Progress(self.log.last_index, nonce)
+        return self.peers[node]
 
     def _on_append_reply(self, message: AppendEntriesReply) -> None:
         progress = self._mark_active(message)
@@ -203,21 +232,29 @@ class LeaderRules(RaftBase):
 
     def _on_match_advanced(self, node: int, match: int) -> None:
         committed_before = self.log.committed
-        self._record_bootstrapped()
         if match > committed_before or node == self.id:
+            self._maybe_commit()
+        while self.unproven and self._prove_members():
             self._maybe_commit()
         if self.log.committed > committed_before:
             self.committed_by = node
         if node == self._transferee and match == self.log.last_index:
             self._send(TimeoutNow(self.id, node, self.term))
 
-    def _record_bootstrapped(self) -> None:
-        config = self._configs.current
-        if len(config.bootstrapped) == len(config.voters) + len(config.learners):
-            return
-        stored = config.bootstrapped | {node for node in config.members if self._match_of(node)}
-        if stored != config.bootstrapped:
-            self._append_config(replace(config, bootstrapped=stored))
+    def _prove_members(self) -> bool:
+        """Tell the unproven members that have caught up, and return whether there were any."""
+        caught_up = [
+            node
+            for node, index in sorted(self.unproven.items())
+            if index <= min(self._match_of(node), self.log.committed)
+        ]
+        for node in caught_up:
+            del self.unproven[node]
+            if node == self.id:
+                self.nonce = 0
+            else:
+                self._send_heartbeat(node, self.peers[node])
+        return bool(caught_up)
 
     def _match_of(self, node: int) -> int:
         if node == self.id:
@@ -226,19 +263,15 @@ class LeaderRules(RaftBase):
         return progress.match if progress is not None else 0
 
     def _maybe_commit(self) -> None:
-        """Commit the highest index that is on a majority (Figure 2, last rule for leaders)."""
+        """Commit the highest index that is on a quorum (Figure 2, last rule for leaders)."""
         voters = self._configs.current.voters
-        index = quorum_index(voters, self._match_of)
+        index = quorum_index(voters, self._match_of, self.unproven)
         if index <= self.log.committed:
             return
         if self.log.term_at(index) != self.term:
             return  # A later leader could still overwrite it (section 5.4.2, Figure 8).
-        if index < self._configs.current_index:
-            # A member's acknowledgment counts only once the majority also has the configuration
-            # that lists it as bootstrapped. Otherwise the loss of its disk could go unnoticed.
-            return
         self.log.commit_to(index)
-        if self.id not in voters:
+        if self.id not in voters and index >= self._configs.current_index:
             self._step_down_after_removal()
 
     def _step_down_after_removal(self) -> None:

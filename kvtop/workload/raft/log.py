@@ -15,10 +15,6 @@ class LogCorrupted(Exception):
     """A leader tried to overwrite a committed entry. Raft rules this out, so the node must stop."""
 
 
-class EntriesLost(Exception):
-    """Entries that this node had acknowledged are missing. It must stop, and never vote again."""
-
-
 def entries_after(meta: SnapshotMeta, entries: Sequence[Entry]) -> Sequence[Entry]:
     """Return the stored entries that follow the snapshot. Raises ValueError for a gap.
 
@@ -139,14 +135,6 @@ class RaftLog:
     def last_index_of_term(self, term: int) -> int:
         """Return the last index whose term is <= ``term``, or ``snapshot_index`` if none is."""
         return self.snapshot_index + bisect_right(self._entries, term, key=_TERM)
-
-    def require_index(self, index: int) -> None:
-        """Raise EntriesLost if the log ends before ``index``, which it is known to have held."""
-        if index > self.last_index:
-            raise EntriesLost(
-                f"this node had stored entry {index} of the log, and now its log ends at "
-                f"{self.last_index}"
-            )
 
     def append(self, entries: Sequence[Entry]) -> None:
         """Append entries that start at ``last_index + 1``."""

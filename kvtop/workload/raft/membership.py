@@ -1,4 +1,18 @@
-"""Quorums and cluster membership (dissertation, chapter 4)."""
+"""Quorums and cluster membership (dissertation, chapter 4).
+
+Raft is safe because any two majorities share a node, which remembers its entries and its votes. A
+node whose directory is new, restored or copied may have forgotten some. Such a node is *unproven*,
+and one rule applies to elections, commits and reads alike:
+
+    A quorum is either a majority of the voters, not counting unproven ones, or all voters.
+
+Either kind shares a node that kept its data with every earlier quorum, as long as only a minority
+has lost data. The second kind lets a cluster start whose nodes are all new, or were all moved.
+
+A node is proven once it has stored an entry that the leader appended after hearing from it, and a
+quorum has committed that entry. The node then has every committed entry. The votes that it has
+forgotten are harmless, because their candidates lack the new entry and can no longer win.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +30,7 @@ from kvtop.workload.raft.types import (
 
 _COUNTS = struct.Struct("<HH")
 """The header of an encoded configuration: the numbers of voters and learners. Their IDs follow, and
-then the IDs of the bootstrapped members."""
+then the removed IDs. Among those, logs of kvtop 3.3 and earlier repeat the IDs of members."""
 _NODE_ID = struct.Struct("<I")
 
 
@@ -25,22 +39,27 @@ def majority(voters: Collection[int]) -> int:
     return len(voters) // 2 + 1
 
 
-def has_quorum(voters: Collection[int], nodes: Collection[int]) -> bool:
-    """Return whether ``nodes`` include a majority of ``voters``."""
-    return sum(1 for voter in voters if voter in nodes) >= majority(voters)
+def has_quorum(
+    voters: Collection[int], nodes: Collection[int], unproven: Collection[int] = ()
+) -> bool:
+    """Return whether ``nodes`` include a quorum of ``voters``."""
+    return quorum_index(voters, nodes.__contains__, unproven) > 0
 
 
-def quorum_index(voters: Collection[int], match: Callable[[int], int]) -> int:
-    """Return the highest index that is on a majority. ``match`` returns a voter's match index."""
+def quorum_index(
+    voters: Collection[int], match: Callable[[int], int], unproven: Collection[int] = ()
+) -> int:
+    """Return the highest index that is on a quorum. ``match`` returns a voter's match index."""
     if not voters:
         return 0
-    indexes = sorted([match(voter) for voter in voters], reverse=True)
-    return indexes[majority(voters) - 1]
+    indexes = sorted([0 if voter in unproven else match(voter) for voter in voters], reverse=True)
+    on_majority = indexes[majority(voters) - 1]
+    return max(on_majority, min(map(match, voters))) if unproven else on_majority
 
 
 def encode_configuration(config: Configuration) -> bytes:
     """Return the data of a CONFIG entry."""
-    ids = [*sorted(config.voters), *sorted(config.learners), *sorted(config.bootstrapped)]
+    ids = [*sorted(config.voters), *sorted(config.learners), *sorted(config.removed)]
     counts = _COUNTS.pack(len(config.voters), len(config.learners))
     return counts + b"".join(map(_NODE_ID.pack, ids))
 
@@ -58,12 +77,14 @@ def decode_configuration(data: bytes) -> Configuration:
     return Configuration(
         voters=frozenset(ids[:voter_count]),
         learners=frozenset(ids[voter_count:member_count]),
-        bootstrapped=frozenset(ids[member_count:]),
+        removed=frozenset(ids[member_count:]).difference(ids[:member_count]),
     )
 
 
 def apply_change(config: Configuration, change: ConfigChange) -> Configuration:
     """Return the configuration after a change. Raises ChangeRefused."""
+    if change.kind is not ChangeKind.REMOVE:
+        refuse_removed(change.node, config.removed)
     node = frozenset((change.node,))
     voters, learners = config.voters - node, config.learners - node
     if change.kind is ChangeKind.ADD_VOTER:
@@ -72,10 +93,19 @@ def apply_change(config: Configuration, change: ConfigChange) -> Configuration:
         learners |= node
     if not voters:
         raise ChangeRefused("the last voter cannot be removed")
-    changed = Configuration(voters, learners, config.bootstrapped & (voters | learners))
+    changed = Configuration(voters, learners, config.removed | (config.members - voters - learners))
     if changed == config:
         raise ChangeRefused("this change would have no effect")
     return changed
+
+
+def refuse_removed(node: int, removed: Collection[int]) -> None:
+    """Raise ChangeRefused if ``node`` is among the ``removed`` IDs."""
+    if node in removed:
+        raise ChangeRefused(
+            f"node {node} was removed from the cluster, and its number cannot be used again: "
+            "give the new node a new number"
+        )
 
 
 class ConfigHistory:

@@ -35,9 +35,11 @@ class _Inflight(Struct, frozen=True):
 
 
 class Progress:
-    """The replication state of one peer. It exists for one term of one leader."""
+    """The replication state of one peer. It is replaced in each term, or if the peer loses data."""
 
-    def __init__(self, next_index: int) -> None:
+    def __init__(self, next_index: int, nonce: int = 0) -> None:
+        self.nonce = nonce
+        """The `RaftBase.nonce` in the peer's replies."""
         self.match = 0
         """The highest index up to which the peer's log is durable and equal to the leader's. It
         never decreases."""

@@ -46,9 +46,15 @@ class ReadRounds:
             self._acks.add(node)
             self.last_ack = node
 
-    def take_confirmed(self, voters: Collection[int]) -> tuple[ReadState, ...]:
+    def forget(self, node: int) -> None:
+        """Discard a node's acknowledgment of the current round."""
+        self._acks.discard(node)
+
+    def take_confirmed(
+        self, voters: Collection[int], unproven: Collection[int]
+    ) -> tuple[ReadState, ...]:
         """End the round and return its reads, if a quorum of ``voters`` has acknowledged it."""
-        if not self.in_flight or not has_quorum(voters, self._acks):
+        if not self.in_flight or not has_quorum(voters, self._acks, unproven):
             return ()
         confirmed = tuple([ReadState(context, self._read_index) for context in self.in_flight])
         self.in_flight = []

@@ -53,7 +53,7 @@ class EntryKind(IntEnum):
     NORMAL = 0
     """Commands for the state machine."""
     NOOP = 1
-    """The empty entry with which a leader starts its term (section 8)."""
+    """An empty entry. A leader starts its term with one (section 8)."""
     CONFIG = 2
 
 
@@ -80,6 +80,8 @@ class HardState(NamedTuple):
 
     term: int = 0
     vote: int | None = None
+    is_unproven: bool = False
+    """Whether the node may have forgotten entries or votes. See `membership`."""
 
 
 class Configuration(Struct, frozen=True):
@@ -88,11 +90,9 @@ class Configuration(Struct, frozen=True):
     voters: frozenset[int]
     learners: frozenset[int] = frozenset()
     """Members that receive the log but do not vote or count toward a quorum."""
-    bootstrapped: frozenset[int] = frozenset()
-    """The members that are known to have stored entries (an extension to Raft). If one of them
-    restarts with an empty log, it has lost its disk. It must then stop, or it could vote twice in
-    one term.
-    """
+    removed: frozenset[int] = frozenset()
+    """The IDs of former members. They are never used again, because a node that has missed the
+    removal would mistake the new member for the old one."""
 
     @property
     def members(self) -> frozenset[int]:
@@ -146,13 +146,14 @@ class PreVote(RaftMessage, frozen=True):
 
     last_index: int
     last_term: int
-    stored_index: int = 0
 
 
 class PreVoteReply(RaftMessage, frozen=True):
     """The reply to `PreVote`. ``term`` is the requested term if granted, else the sender's."""
 
     granted: bool
+    nonce: int = 0
+    """The sender's `RaftBase.nonce`, as in every reply."""
 
 
 class Vote(RaftMessage, frozen=True):
@@ -163,19 +164,18 @@ class Vote(RaftMessage, frozen=True):
     transfer: bool = False
     """Whether the election is a leadership transfer, which may depose a live leader (dissertation
     4.2.3)."""
-    stored_index: int = 0
-    """A log index that the receiver is known to have stored.
-
-    If the receiver's log is shorter, it has lost data and must stop. A leader sends the last index
-    that the receiver has acknowledged. Without an acknowledgment, the value is 1 for a member of
-    `Configuration.bootstrapped`, and otherwise 0.
-    """
+    nonce: int = 0
+    """The candidate's `RaftBase.nonce`."""
 
 
 class VoteReply(RaftMessage, frozen=True):
     """The reply to `Vote`."""
 
     granted: bool
+    nonce: int = 0
+    candidate_nonce: int = 0
+    """Echoes `Vote.nonce`, so that a candidate ignores the votes that it got before it lost its
+    data."""
 
 
 class AppendEntries(RaftMessage, frozen=True):
@@ -185,8 +185,6 @@ class AppendEntries(RaftMessage, frozen=True):
     prev_term: int
     entries: tuple[Entry, ...]
     commit: int
-    stored_index: int = 0
-    """A log index that the receiver is known to have stored. See `Vote.stored_index`."""
 
 
 class AppendEntriesReply(RaftMessage, frozen=True):
@@ -202,6 +200,7 @@ class AppendEntriesReply(RaftMessage, frozen=True):
     conflict_term: int | None = None
     """If rejected, the follower's term at ``prev_index``, or None if its log is shorter. With it
     the leader skips a whole term per rejection (end of section 5.3)."""
+    nonce: int = 0
 
 
 class Heartbeat(RaftMessage, frozen=True):
@@ -214,8 +213,13 @@ class Heartbeat(RaftMessage, frozen=True):
     commit: int
     context: int = 0
     """The number of the leader's latest ReadIndex round."""
-    stored_index: int = 0
-    """A log index that the receiver is known to have stored. See `Vote.stored_index`."""
+    match: int = 0
+    """The last index that the receiver has acknowledged. A shorter log has been rolled back."""
+    receiver_nonce: int = 0
+    """The nonce in the receiver's last reply. If the receiver now has another nonce, then
+    ``commit``, ``match`` and ``is_proven`` describe a log that it no longer has."""
+    is_proven: bool = False
+    """Whether the receiver has caught up, so that it counts toward a majority."""
 
 
 class HeartbeatReply(RaftMessage, frozen=True):
@@ -225,6 +229,7 @@ class HeartbeatReply(RaftMessage, frozen=True):
     """
 
     context: int = 0
+    nonce: int = 0
 
 
 class InstallSnapshot(RaftMessage, frozen=True):
@@ -234,8 +239,6 @@ class InstallSnapshot(RaftMessage, frozen=True):
     offset: int
     total: int
     data: bytes
-    stored_index: int = 0
-    """A log index that the receiver is known to have stored. See `Vote.stored_index`."""
 
 
 class InstallSnapshotReply(RaftMessage, frozen=True):
@@ -246,6 +249,7 @@ class InstallSnapshotReply(RaftMessage, frozen=True):
     done: bool
     """Whether the follower has durably stored everything up to ``index``, and needs no more
     chunks."""
+    nonce: int = 0
 
 
 class TimeoutNow(RaftMessage, frozen=True):

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 from kvtop.workload.node.kvserver import KvServer
+from kvtop.workload.node.limits import MAX_KEY_BYTES, SIZE_LIMITS
 from kvtop.workload.resp.cluster import describe_command, describe_slots, hash_slot
 from kvtop.workload.resp.types import (
     OK,
@@ -21,6 +22,7 @@ from kvtop.workload.resp.types import (
     bulk,
     error,
     integer,
+    mapping,
 )
 from kvtop.workload.resp.writes import WRITE_COMMANDS, WriteCommand
 from kvtop.workload.rpc import kv_pb2 as kv
@@ -90,23 +92,25 @@ class RespCommands:
         reply(bulk(args[0]) if args else b"+PONG\r\n")
 
     def _hello(self, args: list[bytes], reply: Reply) -> None:
-        if args and args[0] != b"2":
-            raise CommandError("NOPROTO unsupported protocol version")
+        if args:
+            if args[0] not in (b"2", b"3"):
+                raise CommandError("NOPROTO unsupported protocol version")
+            reply.protocol = int(args[0])
         properties = {
             b"server": bulk(b"kvtop"),
             b"version": bulk(_REDIS_VERSION.encode()),
-            b"proto": integer(2),
+            b"proto": integer(reply.protocol),
             b"mode": bulk(b"standalone"),
             b"role": bulk(b"master" if self._report().role == "leader" else b"replica"),
             b"modules": array([]),
         }
-        reply(_encode_map(properties))
+        reply(mapping(properties, reply.protocol))
 
     def _config(self, args: list[bytes], reply: Reply) -> None:
         subcommand, name = args
         if subcommand.upper() != b"GET":
             raise CommandError("ERR only CONFIG GET is supported")
-        reply(_encode_map({name: bulk(_CONFIG[name])} if name in _CONFIG else {}))
+        reply(mapping({name: bulk(_CONFIG[name])} if name in _CONFIG else {}, reply.protocol))
 
     def _command(self, args: list[bytes], reply: Reply) -> None:
         table = {} if args else self.table()  # redis-cli starts with COMMAND DOCS.
@@ -124,6 +128,8 @@ class RespCommands:
 
     def _get(self, args: list[bytes], reply: Reply) -> None:
         (key,) = args
+        if len(key) > MAX_KEY_BYTES:
+            raise CommandError(f"ERR {SIZE_LIMITS}")
 
         def read(max_bytes: int) -> bytes:
             return bulk(self._server.get_value(key, max_bytes))
@@ -179,8 +185,3 @@ class RespCommands:
                 f"CLUSTERDOWN the RESP port of the leader, node{result.leader}, is unknown"
             )
         return error(f"MOVED {hash_slot(key)} {address}")
-
-
-def _encode_map(encoded_values: Mapping[bytes, bytes]) -> bytes:
-    """Encode a map as RESP2 does: as a flat array of names and values."""
-    return array([item for name, value in encoded_values.items() for item in (bulk(name), value)])

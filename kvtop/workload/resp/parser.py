@@ -12,6 +12,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from kvtop.workload.node.limits import SIZE_LIMITS
+
 MAX_REQUEST_BYTES = 16 << 20
 MAX_ARGS = 1 << 20
 # Redis applies the same two limits until a client has authenticated.
@@ -152,8 +154,10 @@ class RequestParser:
     def _check_arg_length(self, length: int) -> None:
         if not self.authenticated and length > MAX_UNAUTHENTICATED_ARG_BYTES:
             raise RespError("unauthenticated bulk length")
-        if not 0 <= length <= MAX_REQUEST_BYTES - self._args_bytes:
+        if length < 0:
             raise RespError("invalid bulk length")
+        if length > MAX_REQUEST_BYTES - self._args_bytes:
+            raise RespError(SIZE_LIMITS)
 
 
 def _check_partial_header(size: int) -> None:

@@ -1,4 +1,4 @@
-"""A RESP2 server for Redis clients such as redis-cli and redis-py.
+"""A RESP2 and RESP3 server for Redis clients such as redis-cli and redis-py.
 
 `RespServer` creates a `_Connection` for each client, which runs the handlers in `commands`.
 
@@ -36,6 +36,9 @@ _PARSE_CHUNK_BYTES = 16 << 10
 """Input is parsed in chunks of this size, which bounds the queue of parsed commands."""
 _TIME_SLICE_SECONDS = 0.02
 """How long all connections together may run commands in one event-loop iteration."""
+_LINGER_SECONDS = 5.0
+"""How long input is discarded after a fatal error. Closing at once would reset the connection, and
+a client that is still sending would never see the error."""
 _MAX_QUOTED_ARGS = 8
 _MAX_QUOTED_ARG_BYTES = 128
 
@@ -91,9 +94,10 @@ class _Connection(FlowControlled):
         self._replies: deque[Reply] = deque()
         """The unsent replies, in command order. A reply is empty until its command finishes."""
         self._running_kind = CommandKind.LOCAL
-        self._protocol_error = ""
-        """The error reply for a protocol violation. It is sent after all earlier replies, and then
-        the connection is closed."""
+        self._protocol = 2
+        self._fatal_error = ""
+        """The error reply for a protocol violation or a refused user. It is sent after all earlier
+        replies, and then the connection is closed."""
         self._pending_bytes = 0
         """Bytes received since the input, command and reply queues were last all empty."""
         self._is_reading_paused = False
@@ -107,6 +111,9 @@ class _Connection(FlowControlled):
             self.close()
             return
         self._server.connections[self] = None
+        if reason := self._server.refusal(transport):
+            self._fatal_error = f"DENIED {reason}"
+            self.advance()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._unparsed.clear()
@@ -120,6 +127,8 @@ class _Connection(FlowControlled):
         self._schedule_flush()
 
     def data_received(self, data: bytes) -> None:
+        if self._fatal_error:
+            return
         self._pending_bytes += len(data)
         if len(data) <= _PARSE_CHUNK_BYTES:
             self._unparsed.append(data)
@@ -135,10 +144,12 @@ class _Connection(FlowControlled):
 
     def advance(self) -> None:
         while self._run_requests():
-            if self._protocol_error:
-                reply = Reply(self, self._schedule_flush)
+            if self._fatal_error:
+                self._unparsed.clear()
+                self.clear_partial_bytes()
+                reply = Reply(self, self._schedule_flush, self._protocol)
                 self._replies.append(reply)
-                reply(error(self._protocol_error))
+                reply(error(self._fatal_error))
                 self._is_closing = True
                 break
             if not self._unparsed:
@@ -154,9 +165,9 @@ class _Connection(FlowControlled):
                     # This may be AUTH, which raises the parser's limits for the next request.
                     self._run_requests(ignore_time_slice=True)
         except RespError as violation:
-            self._protocol_error = f"ERR Protocol error: {violation}"
+            self._fatal_error = f"ERR Protocol error: {violation}"
         except ValueError:
-            self._protocol_error = "ERR Protocol error: invalid length"
+            self._fatal_error = "ERR Protocol error: invalid length"
 
     def _run_requests(self, ignore_time_slice: bool = False) -> bool:
         """Start parsed commands in order, until one has to wait.
@@ -185,11 +196,12 @@ class _Connection(FlowControlled):
         return False
 
     def _run(self, name: bytes, request: list[bytes], spec: CommandSpec | None) -> None:
-        reply = Reply(self, self._schedule_flush)
+        reply = Reply(self, self._schedule_flush, self._protocol)
         self._replies.append(reply)
         try:
             spec = self._validate(name, request, spec)
             spec.run(request[1:], reply)
+            self._protocol = reply.protocol
         except CommandError as rejection:
             reply(error(str(rejection)))
         except Exception as bug:
@@ -248,10 +260,14 @@ class _Connection(FlowControlled):
             self.transport.write(b"".join(ready))
         if not (replies or self._requests or self._unparsed):
             self._pending_bytes = 0
-        if self._is_closing and not replies:
-            self.close()
-        else:
+        if not self._is_closing or replies:
             self.advance()
+        elif self._fatal_error and self.transport is not None and not self.transport.is_closing():
+            self.transport.write_eof()
+            self._apply_backpressure()
+            asyncio.get_running_loop().call_later(_LINGER_SECONDS, self.close)
+        else:
+            self.close()
 
     def _apply_backpressure(self) -> None:
         if self.transport is None or self.transport.is_closing():

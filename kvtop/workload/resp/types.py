@@ -1,11 +1,13 @@
-"""The types that describe Redis commands, and the RESP2 encoding of replies.
+"""The types that describe Redis commands, and the encoding of replies.
+
+Among the replies of this store, RESP2 and RESP3 differ only in nulls and maps.
 
 The protocol is specified at https://redis.io/docs/latest/develop/reference/protocol-spec/.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from enum import Enum
 
 from msgspec import Struct
@@ -15,6 +17,7 @@ from kvtop.workload.rpc.kv_pb2 import Command, Result
 
 OK = b"+OK\r\n"
 NIL = b"$-1\r\n"
+_RESP3_NULL = b"_\r\n"
 SYNTAX_ERROR = "ERR syntax error"
 
 
@@ -26,11 +29,13 @@ class Reply(Struct, eq=False):
 
     client: FlowControlled
     flush: Callable[[], None]
+    protocol: int
+    """The RESP version of this reply. HELLO changes it, also for the later replies."""
     encoded: bytes | None = None
 
     def __call__(self, encoded: bytes) -> None:
         """Store the reply and ask the connection to send what is ready."""
-        self.encoded = encoded
+        self.encoded = _RESP3_NULL if self.protocol == 3 and encoded == NIL else encoded
         self.flush()
 
 
@@ -85,6 +90,14 @@ def integer(value: int) -> bytes:
 def array(items: list[bytes]) -> bytes:
     """Encode an array of items that are already encoded."""
     return b"*%d\r\n%b" % (len(items), b"".join(items))
+
+
+def mapping(encoded_values: Mapping[bytes, bytes], protocol: int) -> bytes:
+    """Encode a map. RESP2 has none, and uses a flat array of names and values."""
+    items = [item for name, value in encoded_values.items() for item in (bulk(name), value)]
+    if protocol == 2:
+        return array(items)
+    return b"%%%d\r\n%b" % (len(encoded_values), b"".join(items))
 
 
 def error(message: str) -> bytes:

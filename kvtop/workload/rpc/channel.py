@@ -11,6 +11,7 @@ import hmac
 import os
 import random
 import socket
+from ipaddress import ip_address
 
 from google.protobuf.message import DecodeError
 from msgspec import Struct, field
@@ -24,6 +25,7 @@ from kvtop.workload.rpc.frames import (
     VERSION_PREFIX,
     FrameConnection,
 )
+from kvtop.workload.rpc.owner import is_trusted, listener_user, peer_user
 from kvtop.workload.rpc.secret import (
     HELLO,
     NONCE_SIZE,
@@ -259,12 +261,33 @@ class Channel:
                 )
             if self._secret:
                 await self._authenticate(connection)
+            else:
+                self._check_owner(connection)
         except RpcError as error:
             self.problem = str(error)
             return None
         except OSError:  # includes TimeoutError
             return None
         return connection
+
+    def _check_owner(self, connection: _ClientConnection) -> None:
+        """Abort the connection and raise RpcError if another local user is at its other end.
+
+        Any user can listen on the port of a node that is down, and would get the data.
+        """
+        if self._greeting is None and os.geteuid() == 0:
+            return  # Root's clients, unlike root's nodes, may use any user's store.
+        transport = connection.transport
+        if transport is None or (peer := transport.get_extra_info("peername")) is None:
+            return
+        user = peer_user(transport.get_extra_info("sockname"), peer)
+        if user is None and ip_address(peer[0]).is_loopback:
+            user = listener_user(peer)  # The server has not accepted the connection yet.
+        if user is not None and not is_trusted(user):
+            connection.abort()
+            raise NotConnected(
+                f"belongs to another user (UID {user}): to share a store, set {SECRET_VARIABLE}"
+            )
 
     async def _use_until_lost(self, connection: _ClientConnection) -> None:
         self._disconnected.clear()

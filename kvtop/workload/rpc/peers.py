@@ -22,7 +22,7 @@ from kvtop.workload.rpc.raft_messages import MessageCodec
 
 logger = logging.getLogger("node")
 
-RAFT_MESSAGE = b"raft3"
+RAFT_MESSAGE = b"raft4"
 """The name of the one-way RPC that carries Raft messages. Change it whenever their format
 changes."""
 ANNOUNCE = b"announce"

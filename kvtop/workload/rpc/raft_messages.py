@@ -24,16 +24,16 @@ _HEADER_FORMAT = "<BQIIQ"
 _LAYOUTS: dict[type[raft.RaftMessage], struct.Struct] = {
     message_type: struct.Struct(_HEADER_FORMAT + field_format)
     for message_type, field_format in (
-        (raft.PreVote, "QQQ"),
-        (raft.PreVoteReply, "?"),
+        (raft.PreVote, "QQ"),
+        (raft.PreVoteReply, "?Q"),
         (raft.Vote, "QQ?Q"),
-        (raft.VoteReply, "?"),
-        (raft.AppendEntries, "QQIQQ"),
-        (raft.AppendEntriesReply, "?QQQ"),
-        (raft.Heartbeat, "QQQ"),
-        (raft.HeartbeatReply, "Q"),
-        (raft.InstallSnapshot, "QQIQQQ"),
-        (raft.InstallSnapshotReply, "QQ?"),
+        (raft.VoteReply, "?QQ"),
+        (raft.AppendEntries, "QQIQ"),
+        (raft.AppendEntriesReply, "?QQQQ"),
+        (raft.Heartbeat, "QQQQ?"),
+        (raft.HeartbeatReply, "QQ"),
+        (raft.InstallSnapshot, "QQIQQ"),
+        (raft.InstallSnapshotReply, "QQ?Q"),
         (raft.TimeoutNow, ""),
     )
 }
@@ -63,18 +63,18 @@ class MessageCodec:
         fields = _FIELD_GETTERS[message_type](message)
         payload = b""
         if isinstance(message, raft.AppendEntries):
-            *leading, entries, commit, stored_index = fields
-            fields = (*leading, len(entries), commit, stored_index)
+            *leading, entries, commit = fields
+            fields = (*leading, len(entries), commit)
             if entries:
                 payload = self._entry_codec.pack(entries)
         elif isinstance(message, raft.AppendEntriesReply):
-            *leading, conflict_term = fields
+            *leading, conflict_term, nonce = fields
             # Terms are shifted by one, so that 0 can stand for None.
-            fields = (*leading, 0 if conflict_term is None else conflict_term + 1)
+            fields = (*leading, 0 if conflict_term is None else conflict_term + 1, nonce)
         elif isinstance(message, raft.InstallSnapshot):
-            *leading, meta, offset, total, data, stored_index = fields
+            *leading, meta, offset, total, data = fields
             config = encode_configuration(meta.config)
-            fields = (*leading, meta.index, meta.term, len(config), offset, total, stored_index)
+            fields = (*leading, meta.index, meta.term, len(config), offset, total)
             payload = config + data
         type_code = _TYPE_CODES[message_type]
         return _LAYOUTS[message_type].pack(type_code, self._cluster, *fields) + payload
@@ -90,20 +90,20 @@ class MessageCodec:
         if cluster != self._cluster:
             raise ValueError("message from a different cluster")
         if message_type is raft.AppendEntries:
-            sender, receiver, term, prev_index, prev_term, count, commit, stored_index = fields
+            sender, receiver, term, prev_index, prev_term, count, commit = fields
             entries: tuple[raft.Entry, ...] = ()
             if count:
                 entries = self._entry_codec.unpack(prev_index + 1, count, data[layout.size :])
-            fields = [sender, receiver, term, prev_index, prev_term, entries, commit, stored_index]
+            fields = [sender, receiver, term, prev_index, prev_term, entries, commit]
         elif message_type is raft.AppendEntriesReply:
-            shifted_conflict_term = fields.pop()
-            fields.append(shifted_conflict_term - 1 if shifted_conflict_term else None)
+            *leading, shifted_term, nonce = fields
+            fields = [*leading, shifted_term - 1 if shifted_term else None, nonce]
         elif message_type is raft.InstallSnapshot:
-            *leading, index, term, config_size, offset, total, stored_index = fields
+            *leading, index, term, config_size, offset, total = fields
             config_end = layout.size + config_size
             if config_end > len(data):
                 raise ValueError("truncated configuration")
             config = decode_configuration(data[layout.size : config_end])
             meta = raft.SnapshotMeta(index, term, config)
-            fields = [*leading, meta, offset, total, data[config_end:], stored_index]
+            fields = [*leading, meta, offset, total, data[config_end:]]
         return message_type(*fields)

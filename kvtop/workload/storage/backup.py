@@ -32,5 +32,4 @@ def restore(backup: SnapshotFile, directory: Path, identity: Identity) -> None:
 
 
 def _meta(voters: Iterable[int]) -> SnapshotMeta:
-    members = frozenset(voters)
-    return SnapshotMeta(1, 0, Configuration(members, bootstrapped=members))
+    return SnapshotMeta(1, 0, Configuration(frozenset(voters)))

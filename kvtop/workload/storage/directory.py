@@ -11,8 +11,8 @@ from typing import IO
 from msgspec import Struct, to_builtins
 
 REPLACE_NODE_HINT = (
-    "Remove this node from the cluster (kvtop kv member remove), then let it join again with an "
-    "empty data directory (raft_server --join): a node that forgot its vote could vote twice."
+    "Move this node's data directory away, then let the node join again (raft_server --node N "
+    "--join): it copies the data from the other nodes."
 )
 """The advice that ends most error messages about data that cannot be trusted."""
 _IDENTITY_FILE = "identity.json"

@@ -25,7 +25,7 @@ from kvtop.workload.raft.base import bootstrap
 from kvtop.workload.raft.entries import EntryCodec
 from kvtop.workload.raft.log import entries_after
 from kvtop.workload.raft.types import Entry, HardState, RaftSnapshot, Ready, SnapshotMeta
-from kvtop.workload.storage import wal
+from kvtop.workload.storage import origin, wal
 from kvtop.workload.storage.directory import (
     REPLACE_NODE_HINT,
     lock_directory,
@@ -42,15 +42,22 @@ from kvtop.workload.storage.wal_records import (
     Replay,
     entries_record,
     hard_state_record,
+    origin_record,
     restart_record,
     truncate_record,
 )
 from kvtop.workload.tracing import RequestTracer
 
-_OUT_OF_SPACE_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.ENOMEM)
+_REMEDIES = {
+    errno.ENOSPC: "free some space",
+    errno.EDQUOT: "free some space or raise the disk quota",
+    errno.EFBIG: "raise the node's limit on the size of a file (prlimit --fsize)",
+    errno.ENOMEM: "free some memory",
+}
+"""The errors after which a write is retried, and what the operator must do about each."""
 _FULL_DISK_RETRY_SECONDS = 0.5
 _SEGMENT_HEADROOM_BYTES = 4096
-"""Room for the segment header, when a segment is sized for one oversized batch."""
+"""Room for the header and the first batch, when a segment is sized for one oversized batch."""
 _SPARE_SEGMENT = "spare.tmp"
 
 T = TypeVar("T")
@@ -69,7 +76,7 @@ class Recovered(Struct, frozen=True):
     @property
     def is_empty(self) -> bool:
         """Whether this node has never voted or stored anything."""
-        return self.hard_state == HardState() and self.snapshot is None and not self.entries
+        return not self.hard_state.term and self.snapshot is None and not self.entries
 
 
 class Durable(Struct, frozen=True):
@@ -145,14 +152,15 @@ def make_log_write(ready: Ready, codec: EntryCodec) -> LogWrite:
 
 def describe_write_error(error: Exception) -> str:
     """Return a message for the operator that says what failed and what to do."""
-    if _is_out_of_space(error):
+    if remedy := _remedy(error):
         reason = str(error) or "out of memory"
-        return f"writes are paused: {reason}. They resume as soon as you free some space."
+        return f"writes are paused: {reason}. They resume as soon as you {remedy}."
     return f"writing the log failed: {error}. Check the disk, then restart this node."
 
 
-def _is_out_of_space(error: Exception) -> bool:
-    return isinstance(error, MemoryError) or getattr(error, "errno", 0) in _OUT_OF_SPACE_ERRNOS
+def _remedy(error: Exception) -> str:
+    number = errno.ENOMEM if isinstance(error, MemoryError) else getattr(error, "errno", 0)
+    return _REMEDIES.get(number, "")
 
 
 class Persister:
@@ -217,30 +225,52 @@ class Persister:
         """The number of jobs that the writer thread has not started yet."""
         return self._queue.qsize()
 
-    def recover(self) -> Recovered:
-        """Read the snapshot and the WAL. Raises DamagedLog, DamagedSnapshot, OSError."""
+    def recover(
+        self, load: Callable[[SnapshotFile | None, list[Entry]], None] = lambda *_: None
+    ) -> Recovered:
+        """Read the snapshot and the WAL. Raises DamagedLog, DamagedSnapshot, OSError.
+
+        If the log is new or a copy, the hard state is marked as unproven. ``load`` gets the
+        snapshot and the entries before anything is changed, so that it can refuse them by raising.
+        """
         started = time.monotonic()
         for leftover in self._log_directory.glob("*.tmp"):
             leftover.unlink(missing_ok=True)
         self.snapshot = open_newest_snapshot(self._snapshot_directory)
         meta = self.snapshot.meta if self.snapshot else bootstrap(())
 
+        # This comes first, because reading the log changes its modification time.
+        is_unstamped_original = origin.is_unstamped_original(self._log_directory)
+
         scan, replay = wal.Scan(), Replay()
+        last_written: wal.Segment | None = None
         for batch in wal.read_batches(self._log_directory, scan):
             last_index = replay.apply(batch.payload)
             batch.segment.last_index = max(batch.segment.last_index, last_index)
+            last_written = batch.segment
         entries = self._entries_after_snapshot(meta, replay)
+        load(self.snapshot, entries)
+
+        origin.create_stamp(self._log_directory)
+        if last_written is None:
+            is_original = False
+        elif replay.fingerprint is None:
+            is_original = is_unstamped_original and bool(entries or meta.term)
+        else:
+            is_original = replay.fingerprint == origin.fingerprint(last_written.path)
 
         self._segments = scan.segments
         self._last_batch_number = scan.last_batch_number
-        self._hard_state = replay.hard_state
+        self._hard_state = hard_state = replay.hard_state
+        if not is_original:
+            self._hard_state = hard_state = hard_state._replace(is_unproven=True)
         self._last_index = entries[-1].index if entries else meta.index
         if self._segments:
             self._descriptor = os.open(self._segments[-1].path, os.O_WRONLY)
             self._position = scan.end
-            if scan.end == wal.FIRST_BATCH:
-                # A crash interrupted `_begin_segment`, so only older segments have the hard state.
-                self._write_batch(hard_state_record(self._hard_state))
+            if replay.fingerprint != origin.fingerprint(self._segments[-1].path):
+                # This includes an empty segment, after a crash in `_begin_segment`.
+                self._write_origin()
         else:
             self._begin_segment(0)
         if not entries and not replay.ends_at(meta.index, meta.term):
@@ -248,7 +278,7 @@ class Persister:
             # like a gap or a continuation of the old entries.
             self._write_batch(restart_record(meta.index))
         seconds = time.monotonic() - started
-        return Recovered(replay.hard_state, self.snapshot, entries, scan.torn_bytes, seconds)
+        return Recovered(hard_state, self.snapshot, entries, scan.torn_bytes, seconds)
 
     def _entries_after_snapshot(self, meta: SnapshotMeta, replay: Replay) -> list[Entry]:
         if replay.restarted_at is not None and replay.restarted_at > meta.index:
@@ -405,7 +435,7 @@ class Persister:
                 return result
 
     def _can_retry(self, error: Exception) -> bool:
-        return not self._failed and _is_out_of_space(error)
+        return not self._failed and bool(_remedy(error))
 
     # --- writing batches, with _log_lock held --------------------------------------------------
 
@@ -473,13 +503,13 @@ class Persister:
     def _begin_segment(self, batch_bytes: int) -> None:
         """Switch to a new segment that has room for a batch of ``batch_bytes``.
 
-        Invariant: every segment starts with the hard state, so older ones can be deleted.
+        Invariant: every segment starts with the hard state and its own fingerprint, so older ones
+        can be deleted.
         """
         if self._spare_thread is not None:
             self._spare_thread.join()
             self._spare_thread = None
-        hard_state = hard_state_record(self._hard_state)
-        needed = batch_bytes + wal.batch_size(len(hard_state)) + _SEGMENT_HEADROOM_BYTES
+        needed = batch_bytes + _SEGMENT_HEADROOM_BYTES
         spare = self._log_directory / _SPARE_SEGMENT
         can_use_spare = needed <= self._segment_size and spare.exists()
         segment = wal.create_segment(
@@ -493,7 +523,16 @@ class Persister:
         self._descriptor = os.open(segment.path, os.O_WRONLY)
         self._segments.append(segment)
         self._position = wal.FIRST_BATCH
-        self._write_batch(hard_state)
+        self._write_origin()
+
+    def _write_origin(self) -> None:
+        """Write the hard state and the current segment's fingerprint, both or neither."""
+        records = hard_state_record(self._hard_state)
+        records += origin_record(origin.fingerprint(self._segments[-1].path))
+        if self._position + wal.batch_size(len(records)) > self._segments[-1].size:
+            self._begin_segment(0)
+        else:
+            self._write_batch(records)
 
     def _delete_segments(self, snapshot_index: int) -> None:
         while len(self._segments) > 1 and self._segments[0].last_index <= snapshot_index:

@@ -80,7 +80,7 @@ def encode_snapshot(
             "term": meta.term,
             "voters": sorted(meta.config.voters),
             "learners": sorted(meta.config.learners),
-            "bootstrapped": sorted(meta.config.bootstrapped),
+            "removed": sorted(meta.config.removed),
         }
     ).encode()
     header = _HEADER.pack(_MAGIC, _VERSION, len(meta_json), zlib.crc32(meta_json)) + meta_json
@@ -143,7 +143,7 @@ def _read_metadata(file: BinaryIO) -> SnapshotMeta:
     config = Configuration(
         voters=frozenset(fields.get("voters", ())),
         learners=frozenset(fields.get("learners", ())),
-        bootstrapped=frozenset(fields.get("bootstrapped", ())),
+        removed=frozenset(fields.get("removed", ())),
     )
     return SnapshotMeta(fields["index"], fields["term"], config)
 

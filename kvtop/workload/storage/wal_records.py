@@ -26,12 +26,20 @@ class _Kind(IntEnum):
     ENTRIES = 2
     TRUNCATE = 3
     RESTART = 4
+    UNPROVEN = 5
+    ORIGIN = 6
 
 
 def hard_state_record(state: HardState) -> bytes:
-    """Return a record that sets the term and the vote."""
+    """Return the records that set the hard state."""
     vote = _NO_VOTE if state.vote is None else state.vote
-    return _record(_Kind.HARD_STATE, _TERM_AND_VOTE.pack(state.term, vote))
+    record = _record(_Kind.HARD_STATE, _TERM_AND_VOTE.pack(state.term, vote))
+    return record + _record(_Kind.UNPROVEN, b"") if state.is_unproven else record
+
+
+def origin_record(fingerprint: bytes) -> bytes:
+    """Return a record that names the file that it is written to. See `origin`."""
+    return _record(_Kind.ORIGIN, fingerprint)
 
 
 def entries_record(first: int, count: int, packed: bytes) -> bytes:
@@ -64,6 +72,8 @@ class Replay:
         segments are deleted."""
         self.restarted_at: int | None = None
         """The snapshot index in the latest `restart_record`. The log continues after this index."""
+        self.fingerprint: bytes | None = None
+        """The data of the latest `origin_record`. Logs of kvtop 3.3 and earlier have none."""
 
     @property
     def last_index(self) -> int | None:
@@ -97,6 +107,10 @@ class Replay:
             case _Kind.HARD_STATE:
                 term, vote = _TERM_AND_VOTE.unpack(data)
                 self.hard_state = HardState(term, None if vote == _NO_VOTE else vote)
+            case _Kind.UNPROVEN:
+                self.hard_state = self.hard_state._replace(is_unproven=True)
+            case _Kind.ORIGIN:
+                self.fingerprint = data
             case _Kind.TRUNCATE:
                 self._truncate_from(*_INDEX.unpack(data))
             case _Kind.RESTART:

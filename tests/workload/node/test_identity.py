@@ -11,7 +11,6 @@ from kvtop.cli.main import main
 from kvtop.workload.clerk.clerk import Clerk, Cluster, discover
 from kvtop.workload.node.kvserver import Options
 from kvtop.workload.node.main import Node
-from kvtop.workload.raft.types import Heartbeat
 from kvtop.workload.rpc.peers import NodeAddress
 from kvtop.workload.storage.directory import Identity, load_or_save_identity, read_identity
 from kvtop.workload.supervisor.plan import free_ports
@@ -36,21 +35,6 @@ async def test_nodes_with_different_cluster_ids_warn_until_one_is_corrected(
     await leader_of(nodes)
     for node in nodes:
         await node.stop()
-
-
-@pytest.mark.live
-async def test_a_joining_node_tolerates_late_messages_for_its_predecessor_only_briefly(
-    tmp_path: Path,
-) -> None:
-    address = NodeAddress("127.0.0.1", free_ports(1)[0])
-    node = await started(Options(1, {1: address}, voters=(), directory=tmp_path))
-    for _ in range(2):
-        node.server.step(Heartbeat(0, 1, term=3, commit=7, stored_index=7))
-    assert not node.server.failure
-    await asyncio.sleep(1.1)
-    node.server.step(Heartbeat(0, 1, term=3, commit=7, stored_index=7))
-    assert "had stored entry 7" in node.server.failure
-    await node.stop()
 
 
 @pytest.mark.slow

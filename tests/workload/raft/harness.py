@@ -66,17 +66,17 @@ def make_node(
     snapshot: SnapshotMeta | None = None,
     settings: Settings | None = None,
     seed: int = 1,
+    is_unproven: bool = False,
 ) -> Raft:
     """Return a follower that has just started. Its term defaults to that of its last entry."""
-    members = frozenset((*voters, *learners))
-    config = Configuration(frozenset(voters), frozenset(learners), bootstrapped=members)
+    config = Configuration(frozenset(voters), frozenset(learners))
     meta = snapshot or SnapshotMeta(0, 0, config)
     if term is None:
         term = log[-1] if log else meta.term
     return Raft(
         settings or Settings(id),
         random.Random(seed),
-        HardState(term, vote),
+        HardState(term, vote, is_unproven),
         meta,
         entries(log, meta.index + 1),
     )

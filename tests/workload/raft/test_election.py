@@ -26,7 +26,6 @@ from kvtop.workload.raft.types import (
 )
 from tests.workload.raft.harness import (
     acks,
-    append_entries,
     deliver,
     drain,
     make_leader,
@@ -45,8 +44,8 @@ def test_a_pre_vote_round_does_not_change_the_candidates_term() -> None:
     raft = make_node(term=7)
     output = time_out(raft)
     assert output.of(PreVote) == [
-        PreVote(0, 1, 8, 0, 0, stored_index=1),
-        PreVote(0, 2, 8, 0, 0, stored_index=1),
+        PreVote(0, 1, 8, 0, 0),
+        PreVote(0, 2, 8, 0, 0),
     ]
     assert raft.hard_state == HardState(7, None)
 
@@ -214,14 +213,6 @@ def test_vote_requests_are_sent_after_the_candidates_own_vote_is_durable() -> No
     assert ready is not None
     assert ready.messages == ()
     assert {type(message) for message in ready.messages_after_sync} == {Vote}
-
-
-def test_a_node_that_lacks_committed_entries_only_votes_for_one_that_has_them() -> None:
-    raft = make_node([1, 1], voters=range(5))
-    deliver(raft, append_entries(raft, (2, 1), [1], commit=9))
-    assert time_out(raft).messages == []
-    assert not deliver(raft, Vote(1, 0, 2, 8, 1, True)).only(VoteReply).granted
-    assert deliver(raft, Vote(1, 0, 3, 9, 1, True)).only(VoteReply).granted
 
 
 @pytest.mark.parametrize(

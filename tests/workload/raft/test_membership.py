@@ -2,37 +2,24 @@
 
 from __future__ import annotations
 
-import random
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.workload.raft.core import Raft, Settings, bootstrap
-from kvtop.workload.raft.log import EntriesLost
 from kvtop.workload.raft.membership import decode_configuration, encode_configuration
 from kvtop.workload.raft.types import (
     AppendEntries,
-    AppendEntriesReply,
     ChangeKind,
     ChangeRefused,
     ConfigChange,
     Configuration,
     Entry,
     EntryKind,
-    HardState,
     Heartbeat,
     HeartbeatReply,
-    InstallSnapshot,
-    NotLeader,
     PreVote,
-    PreVoteReply,
-    RaftMessage,
     RaftRole,
-    SnapshotMeta,
     TimeoutNow,
-    Vote,
-    VoteReply,
 )
 from tests.workload.raft.harness import (
     acks,
@@ -42,7 +29,6 @@ from tests.workload.raft.harness import (
     make_leader,
     make_node,
     role_of,
-    tick,
     time_out,
 )
 
@@ -58,9 +44,9 @@ def config_entry(index: int, term: int, voters: set[int]) -> Entry:
 
 @given(ids, ids, ids)
 def test_configuration_encoding_round_trips(
-    voters: frozenset[int], learners: frozenset[int], bootstrapped: frozenset[int]
+    voters: frozenset[int], learners: frozenset[int], removed: frozenset[int]
 ) -> None:
-    config = Configuration(voters, learners, bootstrapped)
+    config = Configuration(voters, learners, removed - voters - learners)
     assert decode_configuration(encode_configuration(config)) == config
 
 
@@ -82,9 +68,7 @@ def test_a_configuration_takes_effect_when_it_is_appended() -> None:
     deliver(raft, *acks(raft, index, 1))
     assert raft.log.committed == index - 1, "two of four are no majority"
     deliver(raft, *acks(raft, index, 3))
-    assert raft.configuration.bootstrapped == {0, 1, 2, 3}
-    deliver(raft, *acks(raft, index + 1, 1, 3))
-    assert raft.log.committed == index + 1
+    assert raft.log.committed == index
 
 
 def test_truncating_a_configuration_entry_restores_the_previous_one() -> None:
@@ -107,7 +91,7 @@ def test_only_one_change_may_be_uncommitted() -> None:
 
 def test_a_leader_commits_an_entry_of_its_term_before_any_change() -> None:
     with pytest.raises(ChangeRefused, match="of its term"):
-        make_leader().propose_config(ADD_VOTER_3)
+        make_leader([1]).propose_config(ADD_VOTER_3)
 
 
 @pytest.mark.parametrize(
@@ -189,9 +173,13 @@ def test_a_joining_node_does_not_campaign_before_it_is_added() -> None:
     assert raft.configuration.voters == {0, 1, 2, 3}
 
 
-def test_a_joining_node_does_not_vote_for_an_empty_log() -> None:
-    assert not deliver(make_node(voters=()), Vote(1, 0, 1, 0, 0)).only(VoteReply).granted
-    assert deliver(make_node(voters=()), Vote(1, 0, 1, 1, 1)).only(VoteReply).granted
+def test_the_first_entry_tells_a_joining_node_the_members() -> None:
+    first_append = elect(make_node(), 1, 2).of(AppendEntries)[0]
+    joiner = make_node(id=first_append.receiver, voters=())
+
+    deliver(joiner, first_append)
+
+    assert joiner.configuration.voters == {0, 1, 2}
 
 
 def test_a_forced_new_cluster_commits_the_survivors_log() -> None:
@@ -203,71 +191,17 @@ def test_a_forced_new_cluster_commits_the_survivors_log() -> None:
     assert [entry.index for entry in committed] == [1, 2, 3, 4, 5]
 
 
-def test_a_new_cluster_records_which_members_have_stored_entries() -> None:
-    raft = Raft(Settings(0), random.Random(0), HardState(), bootstrap((0, 1, 2)))
-    while raft.role is not RaftRole.LEADER:
-        raft.tick()
-        deliver(raft, PreVoteReply(1, 0, raft.term + 1, True), VoteReply(1, 0, raft.term, True))
-    assert raft.configuration.bootstrapped == {0}
-    deliver(raft, *acks(raft, 1, 1))
-    assert raft.configuration.bootstrapped == {0, 1}
-    assert raft.log.committed == 0, "what node 1 stored counts once this is stored, too"
-    deliver(raft, *acks(raft, raft.log.last_index, 1))
-    assert raft.log.committed == raft.log.last_index
-
-
-def requests_to_node_2_after_a_restart() -> list[RaftMessage]:
-    """Return what node 0 sends while it takes office, before it has any acknowledgment."""
-    raft = make_node([1, 1])
-    sent = time_out(raft).messages
-    sent += deliver(raft, PreVoteReply(1, 0, 2, True)).messages
-    sent += deliver(raft, VoteReply(1, 0, 2, True)).messages
-    tick(raft, raft.settings.heartbeat_ticks)
-    sent += drain(raft).messages
-    assert raft.log.committed == 0
-    return [message for message in sent if message.receiver == 2]
-
-
-@pytest.mark.parametrize("request_type", [PreVote, Vote, AppendEntries, Heartbeat])
-def test_a_member_that_lost_its_log_stops(request_type: type[RaftMessage]) -> None:
-    requests = {type(message): message for message in requests_to_node_2_after_a_restart()}
-    emptied = make_node(id=2)
-    with pytest.raises(EntriesLost, match="its log ends at 0"):
-        emptied.step(requests[request_type])
-    assert drain(emptied).messages == []
-
-
-def test_a_member_that_lost_its_log_takes_no_snapshot() -> None:
-    meta = SnapshotMeta(5, 1, make_node().configuration)
-    leader = Raft(Settings(0), random.Random(0), HardState(1), meta, (), 1, lambda *_: b"x")
-    elect(leader, 1)
-    rejection = AppendEntriesReply(2, 0, leader.term, False, 5, conflict_index=3)
-    chunk = deliver(leader, rejection).only(InstallSnapshot)
-    emptied = make_node(id=2)
-    with pytest.raises(EntriesLost):
-        emptied.step(chunk)
-    assert emptied.log.last_index == 0
-
-
-def test_a_member_that_lacks_what_it_acknowledged_to_this_leader_stops() -> None:
-    leader = make_leader([1, 1], commit=True, voters=(0, 1))
-    leader.propose(b"next")
-    append = drain(leader).only(AppendEntries)
-    with pytest.raises(EntriesLost, match="had stored entry 3"):
-        make_node([1], id=1, voters=(0, 1)).step(append)
-
-
-def test_a_replacement_is_not_credited_with_a_late_acknowledgment_of_the_old_node() -> None:
+@pytest.mark.parametrize("kind", [ChangeKind.ADD_VOTER, ChangeKind.ADD_LEARNER])
+def test_a_removed_id_is_refused(kind: ChangeKind) -> None:
     raft = make_leader([1, 1], commit=True, voters=range(4))
-    [late] = acks(raft, raft.log.last_index, 3)
     removal = raft.propose_config(ConfigChange(ChangeKind.REMOVE, 3))
     deliver(raft, *acks(raft, removal, 1, 2))
 
-    with pytest.raises(NotLeader):
-        raft.propose_config(ADD_VOTER_3)
-    deliver(raft, VoteReply(1, 0, raft.term, True))
-    deliver(raft, *acks(raft, raft.log.last_index, 1, 2))
-    raft.propose_config(ADD_VOTER_3)
-    deliver(raft, late)
+    with pytest.raises(ChangeRefused, match="new number"):
+        raft.propose_config(ConfigChange(kind, 3))
 
-    assert raft.peers[3].match == 0
+
+def test_members_that_an_older_configuration_lists_twice_are_not_removed() -> None:
+    written_by_3_3 = bytes.fromhex("0200 0000 00000000 01000000 00000000 01000000")
+
+    assert decode_configuration(written_by_3_3) == Configuration(frozenset((0, 1)))

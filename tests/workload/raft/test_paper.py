@@ -297,8 +297,8 @@ def test_a_candidate_increments_its_term_votes_for_itself_and_requests_votes() -
     output = time_out(raft)
     assert (raft.role, raft.hard_state) == (RaftRole.CANDIDATE, HardState(3, 0))
     assert output.of(Vote) == [
-        Vote(0, 1, 3, 2, 2, stored_index=1),
-        Vote(0, 2, 3, 2, 2, stored_index=1),
+        Vote(0, 1, 3, 2, 2),
+        Vote(0, 2, 3, 2, 2),
     ]
 
 
@@ -357,7 +357,7 @@ def test_a_new_leader_replicates_a_no_op_entry() -> None:
     raft = make_node([1], term=1)
     sent = elect(raft, 1, 2).of(AppendEntries)
     noop = Entry(2, 2, EntryKind.NOOP, b"")
-    assert sent == [AppendEntries(0, peer, 2, 1, 1, (noop,), 0, stored_index=1) for peer in (1, 2)]
+    assert sent == [AppendEntries(0, peer, 2, 1, 1, (noop,), 0) for peer in (1, 2)]
 
 
 def test_an_idle_leader_sends_heartbeats() -> None:

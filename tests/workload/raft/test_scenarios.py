@@ -28,6 +28,7 @@ def test_a_leader_is_elected_and_keeps_its_term() -> None:
 def test_a_new_leader_is_elected_whenever_a_majority_is_connected() -> None:
     """Section 5.2."""
     lab = Lab(3)
+    lab.form()
     first = lab.wait_for_leader().id
     lab.disconnect(first)
     second = lab.wait_for_leader()
@@ -48,7 +49,7 @@ def test_seven_nodes_elect_a_leader_while_any_three_are_isolated() -> None:
     """Section 5.2."""
     lab = Lab(7)
     rng = random.Random(3)
-    lab.wait_for_leader()
+    lab.form()
     for _ in range(10):
         isolated = rng.sample(lab.ids, 3)
         lab.disconnect(*isolated)

@@ -34,7 +34,7 @@ from tests.workload.raft.harness import (
     tick,
 )
 
-CONFIG = Configuration(frozenset((0, 1, 2)), bootstrapped=frozenset((0, 1, 2)))
+CONFIG = Configuration(frozenset((0, 1, 2)))
 DATA = bytes(range(100))
 
 

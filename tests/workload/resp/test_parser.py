@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvtop.workload.node.limits import SIZE_LIMITS
 from kvtop.workload.node.main import Node
 from kvtop.workload.resp.parser import (
     MAX_REQUEST_BYTES,
@@ -82,9 +83,7 @@ def test_authenticated_client_may_announce_a_long_argument() -> None:
     [
         pytest.param(b"*500000000\r\n", "invalid multibulk length", id="too many arguments"),
         pytest.param(b"*2\r\n*500000000\r\n", "expected '$', got '*'", id="nested array"),
-        pytest.param(
-            b"*1\r\n$%d\r\n" % (MAX_REQUEST_BYTES + 1), "invalid bulk length", id="huge argument"
-        ),
+        pytest.param(b"*1\r\n$%d\r\n" % (MAX_REQUEST_BYTES + 1), SIZE_LIMITS, id="huge argument"),
         pytest.param(b"*" + b"1" * 40, "invalid length", id="endless header"),
         pytest.param(b"x" * (64 << 10), "too big inline request", id="endless inline request"),
     ],
@@ -97,7 +96,7 @@ def test_invalid_request_is_rejected(data: bytes, message: str) -> None:
 
 
 def test_large_arguments_count_towards_the_request_limit() -> None:
-    with pytest.raises(RespError, match=r"^invalid bulk length$"):
+    with pytest.raises(RespError, match=SIZE_LIMITS):
         parse(encode([b"x" * (MAX_REQUEST_BYTES // 2)] * 3))
 
 

@@ -36,6 +36,24 @@ async def test_config_get_describes_durability(
     assert await client.config_get(name) == settings
 
 
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("options", [{}, {"protocol": 3}], ids=["defaults", "RESP3"])
+async def test_redis_py_works(node: Node, options: dict[str, int]) -> None:
+    async with Redis(host="127.0.0.1", port=node.resp_server.port, **options) as client:
+        assert await client.get("a") is None
+        assert await client.set("a", "1")
+        assert await client.set("a", "2", nx=True) is None
+        assert await client.incr("a") == 2
+        assert await client.config_get("appendonly") == {"appendonly": "yes"}
+
+
+async def test_hello_switches_the_protocol_of_later_replies_only(node: Node) -> None:
+    response = await exchange(node, b"GET a\r\nHELLO 3\r\nHELLO 4\r\nGET a\r\nQUIT\r\n")
+
+    assert response.startswith(b"$-1\r\n%6\r\n")
+    assert response.endswith(b"-NOPROTO unsupported protocol version\r\n_\r\n+OK\r\n")
+
+
 async def test_command_lists_every_command(node: Node) -> None:
     count = len(node.resp_server.commands)
 

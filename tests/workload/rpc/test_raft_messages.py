@@ -22,7 +22,7 @@ configurations = st.builds(
     st.frozensets(ids, max_size=3),
     st.frozensets(ids, max_size=2),
     st.frozensets(ids),
-)
+).map(lambda config: replace(config, removed=config.removed - config.members))
 snapshot_metas = st.builds(raft.SnapshotMeta, numbers, numbers, configurations)
 
 
@@ -39,31 +39,30 @@ def append_entries(draw: st.DrawFn) -> raft.AppendEntries:
         draw(numbers),
         entries,
         draw(numbers),
-        draw(numbers),
     )
 
 
 messages = st.one_of(
     st.builds(raft.PreVote, *header, numbers, numbers),
-    st.builds(raft.PreVoteReply, *header, st.booleans()),
-    st.builds(raft.Vote, *header, numbers, numbers, st.booleans()),
-    st.builds(raft.VoteReply, *header, st.booleans()),
+    st.builds(raft.PreVoteReply, *header, st.booleans(), numbers),
+    st.builds(raft.Vote, *header, numbers, numbers, st.booleans(), numbers),
+    st.builds(raft.VoteReply, *header, st.booleans(), numbers, numbers),
     append_entries(),
     st.builds(
-        raft.AppendEntriesReply, *header, st.booleans(), numbers, numbers, st.none() | numbers
-    ),
-    st.builds(raft.Heartbeat, *header, numbers, numbers, numbers),
-    st.builds(raft.HeartbeatReply, *header, numbers),
-    st.builds(
-        raft.InstallSnapshot,
+        raft.AppendEntriesReply,
         *header,
-        snapshot_metas,
+        st.booleans(),
         numbers,
         numbers,
-        st.binary(max_size=50),
+        st.none() | numbers,
         numbers,
     ),
-    st.builds(raft.InstallSnapshotReply, *header, numbers, numbers, st.booleans()),
+    st.builds(raft.Heartbeat, *header, numbers, numbers, numbers, numbers, st.booleans()),
+    st.builds(raft.HeartbeatReply, *header, numbers, numbers),
+    st.builds(
+        raft.InstallSnapshot, *header, snapshot_metas, numbers, numbers, st.binary(max_size=50)
+    ),
+    st.builds(raft.InstallSnapshotReply, *header, numbers, numbers, st.booleans(), numbers),
     st.builds(raft.TimeoutNow, *header),
 )
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import queue
 import threading
@@ -40,6 +41,20 @@ from kvtop.workload.storage.wal_records import entries_record, hard_state_record
 
 CONFIG = Configuration(frozenset({0, 1, 2}), frozenset({3}))
 SEGMENT = 64 << 10
+
+
+@pytest.mark.parametrize(
+    ("error", "remedy"),
+    [
+        (OSError(errno.ENOSPC, ""), "free some space."),
+        (OSError(errno.EDQUOT, ""), "quota"),
+        (OSError(errno.EFBIG, ""), "prlimit --fsize"),
+        (MemoryError(), "free some memory"),
+        (OSError(errno.EIO, ""), "Check the disk"),
+    ],
+)
+def test_a_write_error_names_its_own_remedy(error: Exception, remedy: str) -> None:
+    assert remedy in describe_write_error(error)
 
 
 def test_a_second_persister_cannot_open_the_directory(tmp_path: Path) -> None:
@@ -109,7 +124,7 @@ def test_term_vote_and_entries_survive_a_restart(tmp_path: Path) -> None:
     """Raft paper, Figure 2: persistent state."""
     log = _Log(tmp_path)
     assert log.recovered.entries == []
-    assert log.recovered.hard_state == HardState()
+    assert log.recovered.hard_state == HardState(is_unproven=True)
     log.vote(HardState(4, 2))
     report = log.append(1, [b"a", b"b"], term=4)
     assert isinstance(report, Durable)
