@@ -139,8 +139,14 @@ def _cpu_wait(state: RunState, since: float) -> MetricValue | None:
 
 
 def _memory(state: RunState, since: float) -> MetricValue | None:
-    processes = _processes(state, since)
-    total = sum(process.intervals[-1].memory.rss for process in processes)
+    """Read the anonymous memory, capped at each process's PSS so that shared pages count once."""
+    processes, total = _processes(state, since), 0
+    for process in processes:
+        size = process.intervals[-1].memory.rss
+        usage = state.processes.usage.get(process.label)
+        if usage is not None and usage.shared_bytes:
+            size = min(size, max(0, usage.rss - usage.shared_bytes))
+        total += size
     return MetricValue(total, size_text(total)) if processes else None
 
 

@@ -205,3 +205,12 @@ def test_a_lower_limit_that_cannot_mean_an_incident_is_refused(text: str) -> Non
 @pytest.mark.parametrize(("text", "limit"), [("p99>1min", 60), ("memory>2g", 2e9)])
 def test_a_limit_takes_the_units_of_the_options(text: str, limit: float) -> None:
     assert parse_condition(text).limit == limit
+
+
+def test_memory_that_forks_share_counts_once() -> None:
+    state = fill(make_state(), 60)
+    for usage in list(state.processes.usage.values()):
+        state.apply(replace(usage, shared_bytes=usage.rss - 1_000_000))
+
+    assert alert_text("memory>100MiB", state) is None
+    assert alert_text("memory>1MB", state) is not None
