@@ -125,7 +125,7 @@ def test_a_query_is_told_by_the_function_that_calls_the_database_class() -> None
 
 def test_a_function_with_a_part_of_a_servers_time_has_its_own_line_in_the_table() -> None:
     markdown, _ = documents_of(RECORDINGS / "wordpress-count.kvtop")
-    assert re.search(r"mariadbd is on CPU.*\n(.*[├└].*\n)*?\| \d+ ms \| .*[├└] handler", markdown)
+    assert re.search(r"mariadbd is on CPU.*\n(.*[├└].*\n)*?\| \d+ ms \| .*[├└] `handler", markdown)
 
 
 def test_the_sampling_error_is_that_of_the_fewer_samples_that_name_the_functions() -> None:

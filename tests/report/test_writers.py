@@ -243,4 +243,6 @@ def test_a_healthy_program_is_pointed_to_its_hottest_function(tmp_path: Path) ->
     file.write_text("main;checksum 300\nmain;parse 50\n")
     healthy = Diagnosis(summary=Finding("busy", Kind.SUMMARY, Severity.INFO, "Busy"))
     report = compose(open_input(str(file)), diagnosis=healthy)
-    assert "start here: checksum uses" in write_markdown(report).partition("## Recommendations")[2]
+    assert (
+        "start here: `checksum` uses" in write_markdown(report).partition("## Recommendations")[2]
+    )

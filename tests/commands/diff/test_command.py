@@ -372,7 +372,7 @@ def test_the_output_suffix_selects_the_format(
     assert "cpu/op" in text and "worse" in text and "encode" in text
     assert max(map(len, text.splitlines())) <= 110
     markdown = (tmp_path / "out.md").read_text()
-    assert re.match(r"### Worse: cpu/op \d+ µs instead of \d+ µs; encode added", markdown)
+    assert re.match(r"### Worse: cpu/op \d+ µs instead of \d+ µs; `encode` added", markdown)
     assert "cpu/op" in markdown and "worse" in markdown
     root = ET.fromstring((tmp_path / "out.svg").read_text())
     assert any("more" in (e.get("class") or "") for e in root.iter())
@@ -386,7 +386,7 @@ def test_hostile_names_do_no_harm(tmp_path: Path, capsys: pytest.CaptureFixture[
     assert main(["diff", str(first), str(second), "--format", "markdown"]) == 0
     text = capsys.readouterr().out
     assert "\x1b" not in text
-    assert text.startswith("### a\\`\\`\\`\\|\\<b\\>")
+    assert text.startswith("### ````a```|<b>")
     # Nothing but its own fence ends the code, or the cell.
     assert r"| ````a```\|<b>\x1b[31m```` |" in text
     assert main(["diff", str(first), str(second)]) == 0

@@ -528,7 +528,7 @@ def test_repeated_runs_establish_a_small_change(diff: Diff) -> None:
 def test_all_formats_have_the_same_headline(diff: Diff, output_format: str) -> None:
     headline = first_line(diff(GOOD, SLOW)).removesuffix(".")
 
-    assert headline in diff(GOOD, SLOW, "--format", output_format)[1]
+    assert headline in diff(GOOD, SLOW, "--format", output_format)[1].replace("`", "")
 
 
 def test_the_json_has_the_same_headline(diff: Diff) -> None:
