@@ -21,6 +21,7 @@ from kvtop.report.text import print_blocks
 from kvtop.util.formatting import duration_text
 from kvtop.util.sanitize import safe_text
 from kvtop.workload.clerk.clerk import Clerk, ClerkError, Cluster, fetch_report
+from kvtop.workload.node.limits import MAX_KEY_BYTES, SIZE_LIMITS
 from kvtop.workload.rpc.kv_pb2 import Change
 from kvtop.workload.rpc.peers import NodeAddress
 from kvtop.workload.status import NodeReport
@@ -102,6 +103,8 @@ def run(arguments: argparse.Namespace) -> int:
     """Connect to the cluster and run the chosen operation."""
     if arguments.verb == "member" and (arguments.node is None) != (arguments.action == "list"):
         raise UsageError("usage: kv member list, or kv member ACTION NODE_ID.")
+    if len(_encode(getattr(arguments, "key", ""))) > MAX_KEY_BYTES:
+        raise UsageError(f"{SIZE_LIMITS}.")
     try:
         addresses = find_cluster(arguments, min(_MAX_DISCOVERY_SECONDS, arguments.deadline))
         if addresses is None:

@@ -6,6 +6,7 @@ import pytest
 from redis.asyncio import Redis
 from redis.exceptions import ResponseError
 
+from kvtop.cli.main import main
 from kvtop.workload.clerk.clerk import Clerk, Refused
 from kvtop.workload.node.limits import MAX_KEY_BYTES, MAX_VALUE_BYTES, SIZE_LIMITS
 from kvtop.workload.rpc.frames import MAX_FRAME
@@ -44,6 +45,11 @@ async def test_a_clerks_write_is_refused(
 async def test_a_redis_write_is_refused(client: Redis, key_bytes: int, value_bytes: int) -> None:
     with pytest.raises(ResponseError, match=SIZE_LIMITS):
         await client.set(b"k" * key_bytes, b"v" * value_bytes)
+
+
+def test_an_oversized_key_is_a_usage_error(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["kv", "put", "k" * (MAX_KEY_BYTES + 1), "v"]) == 2
+    assert SIZE_LIMITS in capsys.readouterr().err
 
 
 async def test_reading_an_oversized_key_is_refused(clerk: Clerk, client: Redis) -> None:
