@@ -33,7 +33,7 @@ _STANDARD_LIBRARY = functions(
 _MODULES = functions(in_object=r"\[\w[\w.-]*/.*\]") | functions(
     in_file="/pkg/mod/(?!.*toolchain@)|^/usr/share/gocode/"
 )
-_CGO_STUBS = functions(r".*\._Cfunc_\w+(\.abi0)?")
+CGO_STUBS = functions(r".*\._C2?func_\w+(\.abi0)?|_cgo_[\da-f]+_C2?func_\w+")
 """The functions that cgo generates for calls to C. They have no source that the user could edit."""
 _LIBRARY_FILE = (
     r".*@v\d|.*/vendor/|/usr/share/gocode/"
@@ -54,8 +54,8 @@ GO = Language(
     title="Go",
     source_files=r"\.go$",
     symbols=_RUNTIME | _MODULES | functions(r"[a-z\d][\w.%-]*(/[\w.%~-]+)*\.[A-Za-z(].*"),
-    library=_STANDARD_LIBRARY | _MODULES | _CGO_STUBS,
-    packages=_MODULES | _CGO_STUBS,
+    library=_STANDARD_LIBRARY | _MODULES | CGO_STUBS,
+    packages=_MODULES | CGO_STUBS,
     library_root=rf"(?={_LIBRARY_FILE})(?:.*?/)??(?={_LAST_DIRECTORY_AND_FILE})",
     runtime=_RUNTIME,
     startup=functions(r"runtime\.(goexit|main|mstart[01]?)(\.abi0)?"),
