@@ -38,7 +38,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--split",
         type=Split,
         metavar="BY",
-        help=f"root frames: {', '.join(Split)} (default: command; in a recording, the target)",
+        help=f"root frames: {', '.join(Split)} (default: command; in a recording, the target; "
+        "in the SVG of a cluster that kvtop started, role)",
     )
     add("--inverted", action="store_true", help="SVG: draw the root at the top (icicle graph)")
     add("--reverse", action="store_true", help="SVG: merge stacks from the leaf, to show callers")

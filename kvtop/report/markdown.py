@@ -71,7 +71,7 @@ def _paragraphs(report: Report) -> Iterator[str]:
     yield _text(report.subtitle, names)
 
     yield "## Diagnosis"
-    for block in finding_blocks(report.diagnosis.shown, with_advice=False):
+    for block in finding_blocks(report.shown_findings, with_advice=False):
         yield from _block(block, names)
     if not report.diagnosis.shown:
         yield _text(report.no_findings_text)

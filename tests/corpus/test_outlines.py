@@ -71,8 +71,11 @@ async def test_every_output_has_the_same_outline(case: str) -> None:
     in_json = json.loads(format_json(report, is_full=False))["findings"][0]["outline"]
     assert len(once) > 2
     assert [(row["depth"], row["text"]) for row in in_json] == [row[1:] for row in once]
-    assert rows_in(first_between("```text\n", "```", markdown)) == once
-    assert rows_in(unescape(first_between("<pre><code>", "</code>", html))) == once
+    tree = re.sub("<[^>]*>", "", first_between('<pre class="tree">', "</pre>", html))
+    for document in (first_between("```text\n", "```", markdown), unescape(tree)):
+        # A document also has room for the rest of each row.
+        rows = [row for row in rows_in(document) if row in once or row[2] != "other"]
+        assert rows == once
     assert rows_in(pane) == once
 
 
