@@ -261,7 +261,7 @@ def _torn_batch_size(data: bytes, position: int, segment: Segment, is_last_segme
     # Anything that was written later proves that this batch had been synced.
     if not is_last_segment or _has_later_batch(data, position, segment):
         raise _damaged_in_the_middle(segment.path, f"has a bad batch at byte {position}")
-    if not _is_torn(data, position):
+    if not _is_torn(data, position, segment.salt):
         raise DamagedLog(
             f"{segment.path} has a damaged last batch at byte {position}. It was written "
             f"completely, so its entries may have been acknowledged. {REPLACE_NODE_HINT}"
@@ -277,15 +277,18 @@ def _has_later_batch(data: bytes, position: int, segment: Segment) -> bool:
     return False
 
 
-def _is_torn(data: bytes, position: int) -> bool:
+def _is_torn(data: bytes, position: int, salt: int) -> bool:
     """Return whether part of the invalid batch at ``position`` was never written."""
     if position + _BATCH_HEADER.size > len(data):
         return False
-    magic, length, _, _, end_marker = _BATCH_HEADER.unpack_from(data, position)
+    magic, length, number, crc, end_marker = _BATCH_HEADER.unpack_from(data, position)
     if not magic or not end_marker:
         return True  # The header is incomplete.
+    start = position + _BATCH_HEADER.size
+    if crc == _batch_crc(salt, number, data[start : start + length]):
+        return False  # The payload is complete, so the end marker is damaged.
     nonzero_length = end_marker ^ _ALL_ONES
-    end = position + _BATCH_HEADER.size + nonzero_length
+    end = start + nonzero_length
     if magic != _BATCH_MAGIC or nonzero_length > length or end > len(data):
         return False  # No partial write produces such a header.
     if not data[end - 1]:

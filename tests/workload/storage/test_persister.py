@@ -120,6 +120,20 @@ def _reopen(directory: Path) -> Recovered:
     return log.recovered
 
 
+@pytest.mark.parametrize("bit", range(5))
+def test_a_damaged_end_marker_does_not_pass_for_a_torn_write(tmp_path: Path, bit: int) -> None:
+    log = _Log(tmp_path)
+    log.vote(HardState(1, 3))
+    log.persister.stop()
+    [segment] = (tmp_path / "log").glob("*.wal")
+    data = bytearray(segment.read_bytes())
+    data[data.index(hard_state_record(HardState(1, 3))) - 4] ^= 1 << bit
+    segment.write_bytes(data)
+
+    with pytest.raises(wal.DamagedLog, match="damaged last batch"):
+        _reopen(tmp_path)
+
+
 def test_term_vote_and_entries_survive_a_restart(tmp_path: Path) -> None:
     """Raft paper, Figure 2: persistent state."""
     log = _Log(tmp_path)
