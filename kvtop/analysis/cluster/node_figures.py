@@ -28,6 +28,7 @@ from msgspec.structs import replace
 
 from kvtop.analysis.rates import combined_rate, own_cpu_cores
 from kvtop.analysis.requests.routes import served_traffic
+from kvtop.analysis.run_metrics import load_intervals
 from kvtop.model.events import (
     KernelState,
     NodeProbes,
@@ -222,14 +223,26 @@ def figures_by_node(state: RunState, start: float = -inf) -> dict[str, NodeFigur
     """
     figures = {}
     for name in sorted(state.cluster.nodes) if shows_figures(state) else ():
-        recent, requests = node_figures(state, name, state.newest), state.cluster.requests.get(name)
+        recent = node_figures(state, name, state.newest)
         cores = own_cpu_cores(state, name, start) if name in state.targets else None
         figures[name] = replace(
             recent,
-            request_rate=combined_rate(state, {name: requests}, start) if requests else None,
+            request_rate=_request_rate(state, name, start),
             cpu_cores=recent.cpu_cores if cores is None else cores,
         )
     return figures
+
+
+def _request_rate(state: RunState, name: str, start: float) -> float | None:
+    requests = state.cluster.requests.get(name)
+    if requests is None:
+        return None
+    # A watched cluster's throughput comes from the same counters, so divide by the same time.
+    intervals = load_intervals(state, start, inf) if state.info.watched else []
+    if not intervals or intervals[-1].counts_commits:
+        return combined_rate(state, {name: requests}, start)
+    since = start if start == -inf else intervals[0].time - intervals[0].interval
+    return requests.known(since)[0] / sum(stats.interval for stats in intervals)
 
 
 def halves(state: RunState, name: str, end: float) -> tuple[NodeFigures, NodeFigures]:

@@ -20,7 +20,7 @@ from kvtop.commands.diff.functions import (
     group_change,
 )
 from kvtop.commands.diff.metrics import MetricChange
-from kvtop.commands.diff.model import CPU_TIME, FAILED, FAILED_OPERATIONS, RUN_TIME, Pair
+from kvtop.commands.diff.model import CPU_TIME, FAILED, FAILED_OPERATIONS, LATENCIES, RUN_TIME, Pair
 from kvtop.commands.diff.run_time import RunTimeChange
 from kvtop.config.settings import UsageError
 from kvtop.model.profile.statistics import Difference, sample_size_factor
@@ -166,6 +166,8 @@ class Gate(Struct, frozen=True):
         for run in self.pair.runs:
             if row.metric.observe(run.whole) is None:
                 raise _CannotEvaluate(f"{row.metric.name} is not measured in {safe_text(run.name)}")
+        if row.metric.name in (*LATENCIES, FAILED):
+            self._require_same_long_polls()
         side = self.pair.after if condition.above else self.pair.before
         excess = fmean(run.possible_excess.get(row.metric.name, 0.0) for run in side)
         if not excess:
@@ -175,6 +177,18 @@ class Gate(Struct, frozen=True):
         worst = after - before if condition.in_seconds else after / before - 1 if before else inf
         if condition.is_exceeded_by(worst):
             raise _CannotEvaluate(self._explain_bound(row.metric.name))
+
+    def _require_same_long_polls(self) -> None:
+        """Raise _CannotEvaluate if a route has left the totals, as it does if it hangs."""
+        before, after = self.pair.sides
+        timed = {name for run in before for name in run.timed_routes}
+        timed.difference_update(*(run.long_polls for run in before))
+        for run in after:
+            if names := sorted(timed & run.long_polls):
+                raise _CannotEvaluate(
+                    f"{safe_text(names[0], _MAX_NAME_LENGTH)} hangs or has become a long poll in "
+                    f"{safe_text(run.name)}, so its requests are not counted"
+                )
 
     def _explain_bound(self, name: str) -> str:
         run = max(self.pair.runs[::-1], key=lambda run: run.possible_excess.get(name, 0.0))

@@ -323,6 +323,7 @@ def _run_with_blocks(path: str, profile: Profile, state: RunState, selection: Se
         notes.append(f"{dropped} of {len(ranges)} time intervals have gaps in their samples")
     whole = reader.whole(run_start, run_end)
     traffic = measure_traffic(state, run_start, run_end)
+    routes = () if traffic is None else traffic.routes
     return Run(
         Path(path).name,
         whole,
@@ -341,6 +342,8 @@ def _run_with_blocks(path: str, profile: Profile, state: RunState, selection: Se
         host_load=read_host_load(state, start, end),
         routes=read_routes(state, run_start),
         possible_excess={} if traffic is None else possible_excess(traffic),
+        timed_routes=frozenset(route.name for route in routes if not route.is_long_poll),
+        long_polls=frozenset(route.name for route in routes if route.is_long_poll),
     )
 
 

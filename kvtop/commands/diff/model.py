@@ -235,6 +235,10 @@ class Run(Struct):
     """The diagnosis's findings about causes. Empty unless a whole recording is compared."""
     possible_excess: Mapping[str, float] = field(default_factory=dict)
     """For each metric whose value is only a lower bound, how much higher the truth may be."""
+    timed_routes: frozenset[str] = frozenset()
+    """The routes whose requests count toward the latencies and the failures."""
+    long_polls: frozenset[str] = frozenset()
+    """The routes that have requests which do not count, because they look like long polls."""
     timing: Timing | None = None
     """The breakdown of the run's total time, or None unless the file covers the run from start to
     end."""

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from corpus.case import RECORDINGS
 from kvtop.cli.main import main
 from kvtop.formats.recording.reader import Recording
-from kvtop.model.events import ServedRequests, StressStats
+from kvtop.model.events import RouteStats, ServedRequests, StressStats
 from tests.factories.compared import SyntheticRun
 from tests.factories.recordings import STARTED, write
 
@@ -109,6 +109,18 @@ def test_a_latency_that_is_only_a_lower_bound_cannot_pass(diff, change):
     code, text = diff(change, "--fail-on", "p99>100s")
 
     assert code == 2 and "lower bound" in text
+
+
+def test_a_route_that_hangs_like_a_long_poll_cannot_pass(diff):
+    def hang(event):
+        if not isinstance(event, ServedRequests):
+            return event
+        stuck = RouteStats("GET /slow", (), 0.0, unanswered_seconds=(9.0,), is_long_poll=True)
+        return replace(event, routes=(stuck, event.routes[1]))
+
+    code, text = diff(hang, "--fail-on", "p99>10%")
+
+    assert code == 2 and "GET /slow hangs" in text
 
 
 def test_a_few_requests_in_progress_neither_fail_nor_block_the_gate(diff):
