@@ -11,6 +11,7 @@ from kvtop.collectors.cluster.catalog import path_of
 from kvtop.collectors.cluster.description import load_description
 from kvtop.config.settings import OPTIONS, UsageError, read_options
 from kvtop.config.values import InvalidValue, processes, storage_size, time_offset
+from kvtop.fleet.clickhouse.client import PASSWORD_FILE_VARIABLE, Login
 from kvtop.util.text_files import MAX_SETTINGS_BYTES
 from kvtop.workload.rpc.peers import NodeAddress
 from kvtop.workload.supervisor.cluster_config import ConfigError, load_config
@@ -78,6 +79,12 @@ def test_a_description_is_read(save):
     saved = load_description(save("etcd.toml", shipped.read_text()))
 
     assert saved.settings == load_description(shipped).settings
+
+
+def test_a_password_file_is_read(save):
+    login = Login.from_environment({PASSWORD_FILE_VARIABLE: str(save("password", "pa55 é\n"))})
+
+    assert login.password == "pa55 é".encode()
 
 
 @pytest.mark.parametrize("is_gzipped", [False, True])

@@ -37,6 +37,7 @@ from kvtop.util.bounded_decoders import load_json
 from kvtop.util.http_fetch import ResponseTooLargeError, StatusError, fetch
 from kvtop.util.loopback import is_loopback_host
 from kvtop.util.sanitize import safe_text
+from kvtop.util.text_files import read_settings
 
 USER_VARIABLE = "KVTOP_CLICKHOUSE_USER"
 PASSWORD_VARIABLE = "KVTOP_CLICKHOUSE_PASSWORD"
@@ -46,7 +47,6 @@ MAX_HASHES_PER_QUERY = 10_000
 """Maximum number of stack hashes in one query. They take 220 kB of SQL, and ClickHouse accepts 256
 kB by default."""
 CONNECT_SECONDS = 5.0
-_MAX_PASSWORD_BYTES = 4096
 _MAX_ERROR_LENGTH = 200
 _MAX_ERROR_BYTES = 16 << 10
 _PLAIN_BYTES = frozenset((string.ascii_letters + string.digits + " _.=-").encode())
@@ -116,8 +116,7 @@ class Login:
         if environ.get(PASSWORD_VARIABLE):
             raise StoreError(f"set only one of {PASSWORD_VARIABLE} and {PASSWORD_FILE_VARIABLE}.")
         try:
-            with Path(path).open("rb") as file:
-                return cls(user, file.readline(_MAX_PASSWORD_BYTES).rstrip(b"\r\n"))
+            return cls(user, os.fsencode(read_settings(Path(path)).partition("\n")[0]))
         except OSError as error:
             # The path is not shown: it may be the password, in the wrong variable.
             raise StoreError(
