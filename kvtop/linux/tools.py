@@ -63,6 +63,12 @@ def _version_output(perf: Path | str) -> str:
     return result.stdout.decode(errors="replace")
 
 
+def perf_version() -> str:
+    """Return the version of the perf that kvtop runs, such as "6.1.187", or "" without one."""
+    perf = find_tool("perf")
+    return _version_output(perf).partition("perf version ")[2].strip() if perf else ""
+
+
 def portable_launcher() -> Path | None:
     """Return the launcher of kvtop's portable build, or None if kvtop was installed another way."""
     return _BUNDLED_TOOLS.parents[1] / "kvtop" if _BUNDLED_TOOLS.is_dir() else None
