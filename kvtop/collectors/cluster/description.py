@@ -101,6 +101,7 @@ class Settings(Struct, frozen=True):
     ping: str = ""
     test_read: tuple[_TestRead, ...] = ()
     pages: dict[str, str] = {}
+    hints: dict[str, str] = {}
     figures: dict[str, str | list[str]] = {}
     log: dict[str, str] = {}
     nodes: _ProcessCount | None = None
@@ -215,6 +216,8 @@ def _describe(path: Path, settings: Settings) -> Description:
     )
     if "role" not in description.figures and "leader" not in description.log:
         raise _BadKey("role", "is missing: set it in [figures], or else set leader in [log]")
+    if unknown := settings.hints.keys() - settings.pages.keys():
+        raise _BadKey(min(unknown), "in [hints] is not a page of [pages]")
     if description.pages and not (settings.ports or settings.port_options):
         raise _BadKey("pages", "need a port: set ports or port_options")
     return description

@@ -120,6 +120,11 @@ class Member:
         return self._reader is not None and bool(self._reader.denied_pages)
 
     @property
+    def missing_pages(self) -> set[str]:
+        """The optional status pages that the member does not serve, whatever the token."""
+        return set() if self._reader is None else self._reader.missing_pages
+
+    @property
     def leads(self) -> bool:
         """Whether the member led in the latest successful poll."""
         return self.figures is not None and self.figures.role is Role.LEADER

@@ -25,6 +25,7 @@ from kvtop.collectors.cluster.local_ports import (
     accepting_process,
     ip_addresses,
     is_this_machine,
+    listens_on,
     name_in,
 )
 from kvtop.collectors.cluster.member import Member
@@ -116,6 +117,7 @@ class Membership:
                 (listed_entry for listed_entry in listed if _is_listed_as(member, listed_entry)),
                 None,
             )
+            entry = entry or await self._entry_by_peer_address(member, listed)
             member.id = member.id or (entry.id if entry else "")
             if member.figures and not self._is_same_cluster(member.figures):
                 self.non_members.append(member)
@@ -195,7 +197,7 @@ class Membership:
                 self._add_peers(figures)
             return []
         for entry in lists[0].members:
-            await self._add_listed(entry, len(lists[0].members))
+            await self._add_listed(entry, lists[0].members)
         listed = {entry.id for figures in lists for entry in figures.members}
         removed = [
             name
@@ -206,15 +208,19 @@ class Membership:
             self.members.pop(name).close()
         return removed
 
-    async def _add_listed(self, entry: ListedMember, size: int) -> None:
+    async def _add_listed(self, entry: ListedMember, listed: Sequence[ListedMember]) -> None:
         member = self.called(entry.id)
         if member is None and (namesake := self.members.get(entry.name)) and not namesake.id:
             member = namesake
         if member is None:
             # The entry may refer to a known member that has not reported its ID yet.
             unidentified = any(not known.id for known in self.members.values())
-            if unidentified and len(self.members) >= size:
+            if unidentified and len(self.members) >= len(listed):
                 return
+            for known in list(self.members.values()):
+                if await self._entry_by_peer_address(known, listed) == entry:
+                    known.id = entry.id
+                    return
             member = Member(self.description)
             member.id = entry.id
             if not self._add(member, entry.name):
@@ -225,6 +231,27 @@ class Membership:
             member.is_learner = entry.is_learner
         if member.pid is None and member.state is NodeState.UP and member.address is None:
             await self._follow(member, entry.url)
+
+    async def _entry_by_peer_address(
+        self, member: Member, listed: Sequence[ListedMember]
+    ) -> ListedMember | None:
+        """Return the entry of a member that does not report its ID, or None if that is unclear.
+
+        A list may have only the addresses at which the members reach each other. A local member's
+        process listens on its own, and a remote member is known by its host.
+        """
+        if member.id or not listed:
+            return None
+        pid, address = member.pid, member.address
+        if pid is None and not member.host and address is not None:
+            commands = await asyncio.to_thread(self._candidates)
+            pid = await asyncio.to_thread(accepting_process, commands, address.host, address.port)
+
+        def matching() -> dict[str, ListedMember]:
+            return {entry.id: entry for entry in listed if _has_address(member, pid, entry.url)}
+
+        found = list((await asyncio.to_thread(matching)).values())
+        return found[0] if len(found) == 1 and self.called(found[0].id) is None else None
 
     async def _follow(self, member: Member, url: str) -> None:
         with suppress(ValueError):
@@ -397,12 +424,28 @@ async def _locate(member: Member) -> None:
                 member.ip_addresses = await asyncio.to_thread(ip_addresses, address.host, True)
 
 
+def _host_and_port(url: str) -> tuple[str, int]:
+    """Split a URL or ``HOST:PORT``. A missing or invalid part is "" or 0."""
+    with suppress(ValueError):
+        parts = urlsplit(url if "//" in url else f"//{url}")
+        return parts.hostname or "", parts.port or 0
+    return "", 0
+
+
 def _listed_addresses(url: str) -> set[str]:
     """Return the literal IP address in a URL or ``HOST:PORT``. Untrusted names are not resolved."""
+    host, _ = _host_and_port(url)
     with suppress(ValueError):
-        if host := urlsplit(url if "//" in url else f"//{url}").hostname:
-            return ip_addresses(host, may_look_up=False)
+        return ip_addresses(host, may_look_up=False) if host else set()
     return set()
+
+
+def _has_address(member: Member, pid: int | None, url: str) -> bool:
+    host, port = _host_and_port(url)
+    addresses = _listed_addresses(url)
+    if member.host:
+        return host == member.host or not addresses.isdisjoint(member.ip_addresses)
+    return pid is not None and any(listens_on(pid, address, port) for address in addresses)
 
 
 def _is_listed_as(member: Member, entry: ListedMember) -> bool:

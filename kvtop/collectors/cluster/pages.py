@@ -118,9 +118,14 @@ class PageReader:
         self._role_pages = {source.page for source in description.figures.get("role", ())}
 
     @property
+    def missing_pages(self) -> set[str]:
+        """The optional pages that the server does not serve, whatever the token."""
+        return self._retry_at.keys() - self.denied_pages
+
+    @property
     def has_all_pages(self) -> bool:
         """Whether the server has every status page, including any that require a token."""
-        return self._retry_at.keys() <= self.denied_pages
+        return not self.missing_pages
 
     async def read(self) -> tuple[float, Figures]:
         """Fetch the status pages, and return (arrival time of the first page, extracted values).

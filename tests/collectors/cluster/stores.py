@@ -40,7 +40,8 @@ class Handler(http.server.BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     def do_GET(self):
         body = pathlib.Path(sys.argv[-1]).read_bytes()
-        head = b"HTTP/1.1 200 OK\\r\\nContent-Length: %d\\r\\n\\r\\n" % len(body)
+        status = b"400 Bad Request" if self.path == "/missing" else b"200 OK"
+        head = b"HTTP/1.1 %b\\r\\nContent-Length: %d\\r\\n\\r\\n" % (status, len(body))
         self.wfile.write(head + body)
     def log_message(self, *arguments):
         pass

@@ -101,6 +101,42 @@ async def test_an_endpoint_gets_its_name_and_its_process(tmp_path: Path) -> None
 
 
 @pytest.mark.live
+@pytest.mark.parametrize(("is_endpoint", "name"), [(True, "b"), (False, "local")])
+async def test_a_member_without_an_id_is_known_by_the_address_that_it_listens_on(
+    tmp_path: Path, is_endpoint: bool, name: str
+) -> None:
+    membership = membership_of(tmp_path, DESCRIPTION.replace('id = "status: id"', ""))
+    with FakeMember(tmp_path, "local") as local:
+        urls = {"a": "127.0.0.1:1", "b": f"127.0.0.1:{local.port}", "c": f"127.0.0.2:{local.port}"}
+        local.say(members=[{"id": key, "name": key, "url": url} for key, url in urls.items()])
+        if is_endpoint:
+            await membership.add_endpoints([("", "127.0.0.1", local.port)])
+        else:
+            await membership.add_processes([local.pid])
+
+        await membership.follow_reports()
+        await membership.search()
+
+    assert set(membership.members) == {"a", name, "c"}
+    assert membership.names_by_pid == {local.pid: name}
+
+
+@pytest.mark.live
+async def test_a_page_that_the_leader_refuses_brings_its_hint(tmp_path: Path) -> None:
+    pages = '[hints]\nmetrics = "enable them"\n[pages]\nmetrics = "/missing"'
+    membership = membership_of(tmp_path, DESCRIPTION.replace("[pages]", pages))
+
+    def has_hint(events: list[Event]) -> bool:
+        reasons = (status.reason for status in of_kind(events, CollectorStatus))
+        return any("For all figures, enable them." in reason for reason in reasons)
+
+    with FakeMember(tmp_path, "a", role="leader") as a:
+        await membership.add_processes([a.pid])
+
+        assert has_hint(await collect(ClusterCollector(membership), has_hint))
+
+
+@pytest.mark.live
 async def test_a_listed_member_is_unseen_and_not_down(tmp_path: Path) -> None:
     membership = membership_of(tmp_path)
     with FakeMember(tmp_path, "a", members=listing("a", "b")) as a:
