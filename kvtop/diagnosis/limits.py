@@ -50,6 +50,7 @@ _COME_FIRST = frozenset(
         "memory-limit",
         "swapping",
         "cpu-throttled",
+        "cpu-confined",
         "host-cpu-saturated",
         "php-recompiling",
     }
@@ -113,6 +114,27 @@ _HEAP_FULL: Rule[Process] = Rule(
     Kind.GC,
 )
 
+_CONFINED_THREADS_WAIT = at_least(
+    Process.confined_threads_in_run_queue, 0.5, "Any thread is preempted now and then."
+)
+_CPU_CONFINED: Rule[Process] = Rule(
+    "cpu-confined",
+    "The CPU affinity or cpuset of a process makes it wait for a CPU: other CPUs are idle, or its "
+    "own threads use most of the allowed ones.",
+    (
+        _CONFINED_THREADS_WAIT,
+        at_least(Process.idle_cores_of_host, 0.5, "On a busy host, more CPUs would not help."),
+    ),
+    lambda process: (
+        f"Confined to {process.allowed_cpus} of {process.snapshot.host.cores} CPUs "
+        "by its CPU affinity or cpuset"
+    ),
+    "allow it more CPUs (taskset, docker --cpuset-cpus, CPUAffinity=, AllowedCPUs=)",
+    lambda process: "Its threads wait for a CPU, and may not move to the others.",
+    Kind.CPU_LIMIT,
+    view=View.RUN_QUEUE,
+)
+
 _PROCESS_LIMITS: tuple[Rule[Process], ...] = (
     Rule(
         "file-limit",
@@ -141,11 +163,22 @@ _PROCESS_LIMITS: tuple[Rule[Process], ...] = (
             ),
         ),
         lambda process: f"Memory limit of {size_text(process.memory_limit)} reached",
-        RAISE_MEMORY_LIMIT,
+        "raise the limit (docker --memory, MemoryMax=, MemoryHigh=)",
         lambda process: (
             f"The process rereads {rounded_number(process.major_faults_per_second_at_limit)} "
             "evicted pages per second from disk (major faults)."
         ),
+        Kind.MEMORY_LIMIT,
+        view=View.MEMORY,
+    ),
+    Rule(
+        "memory-limit",
+        "The cgroup of a process is at its memory limit, so evicted pages are read from disk, or "
+        "it is above memory.high, so the kernel delays its allocations.",
+        (at_least(Process.share_of_time_above_memory_high, 0.3, "A burst is reclaimed at once."),),
+        lambda process: f"Memory limit of {size_text(process.memory_limit)} exceeded",
+        "keep less in memory, or raise memory.high (MemoryHigh=)",
+        lambda process: "The kernel delays each thread that allocates more memory.",
         Kind.MEMORY_LIMIT,
         view=View.MEMORY,
     ),
@@ -161,6 +194,14 @@ _PROCESS_LIMITS: tuple[Rule[Process], ...] = (
         _cost_of_quota,
         Kind.CPU_LIMIT,
         view=View.RUN_QUEUE,
+    ),
+    _CPU_CONFINED,
+    replace(
+        _CPU_CONFINED,
+        when=(
+            _CONFINED_THREADS_WAIT,
+            at_least(Process.used_share_of_allowed_cpus, 0.5, "Otherwise others use most of them."),
+        ),
     ),
     Rule(
         "php-recompiling",

@@ -74,6 +74,9 @@ class CpuActivity(Struct, frozen=True):
     is_quota_hidden: bool = False
     """Whether kvtop cannot see the process's cgroup, which may therefore have an unknown CPU
     quota."""
+    allowed_cpus: int = 0
+    """The number of CPUs on which the threads that waited for a CPU may run, if their affinity or
+    cpuset excludes some of the machine's CPUs. Otherwise 0."""
 
 
 class MemoryLimit(StrEnum):
@@ -107,6 +110,9 @@ class MemoryActivity(Struct, frozen=True):
     lowest_rss: int | None = None
     """The lowest ``rss`` that polls found in the interval. None unless ``rss`` changed by at least
     500 kB in the previous interval."""
+    exceeded_high: int = 0
+    """The ``memory.high`` in bytes that the cgroup is above, otherwise 0. It is read only after an
+    interval in which a poll found a thread in an uninterruptible wait."""
 
 
 class HeapActivity(Struct, frozen=True):

@@ -40,6 +40,27 @@ def test_a_process_is_throttled_only_if_it_waits_itself(runnable: float, expecte
     assert matches(scenario, "cpu-throttled") is expected
 
 
+@pytest.mark.parametrize(
+    ("busy_cores", "cpu", "fields", "expected"),
+    [
+        pytest.param(1.0, 0.5, {"allowed_cpus": 1}, True, id="another CPU is idle"),
+        pytest.param(2.0, 0.9, {"allowed_cpus": 1}, True, id="it fills its CPU"),
+        pytest.param(2.0, 0.3, {"allowed_cpus": 1}, False, id="others fill all CPUs"),
+        pytest.param(1.0, 0.5, {}, False, id="not confined"),
+        pytest.param(1.0, 0.5, {"allowed_cpus": 1, "throttled_seconds": 1}, False, id="a quota"),
+    ],
+)
+def test_a_wait_for_a_cpu_is_blamed_on_the_affinity_if_more_cpus_would_help(
+    busy_cores: float, cpu: float, fields: dict[str, Any], expected: bool
+) -> None:
+    scenario = Scenario(busy_cores=busy_cores).process(RUNNING, cpu=cpu, runnable=0.6, **fields)
+    assert ("cpu-confined" in scenario.rule_ids) is expected
+
+
+def test_a_cgroup_above_memory_high_is_reported_without_major_faults() -> None:
+    assert sleeper(exceeded_high=100 * MB).first.headline == "Memory limit of 100 MB exceeded"
+
+
 def test_a_quota_that_has_been_raised_is_not_the_one_that_throttled() -> None:
     scenario = Scenario(30).process(
         RUNNING, cpu=0.2, runnable=0.8, throttled_seconds=1.0, quota_cores=0.2, until=20
