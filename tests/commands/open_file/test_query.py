@@ -90,11 +90,20 @@ def test_explain_adds_the_rules(ask: Ask) -> None:
     assert "n-plus-one [describe]: APPLIES" in ask("n-plus-one", "--explain")
 
 
-@pytest.mark.parametrize("options", [("--once",), ("--function", "describe")])
-def test_the_page_on_recordings_quotes_real_output(ask: Ask, options: tuple[str, ...]) -> None:
-    quoted = [block.text for block in blocks(ROOT / "docs/recordings.md") if not block.is_shell]
+@pytest.mark.parametrize(
+    ("page", "index", "options"),
+    [
+        ("diagnosis.md", 0, ("--once",)),
+        ("diagnosis.md", -1, ("--explain",)),
+        ("recordings.md", 0, ("--function", "describe")),
+    ],
+)
+def test_the_manual_quotes_real_output(
+    ask: Ask, page: str, index: int, options: tuple[str, ...]
+) -> None:
+    quoted = [block.text for block in blocks(ROOT / "docs" / page) if not block.is_shell]
 
-    assert quoted[len(options) - 1].strip() in ask("n-plus-one", *options)
+    assert quoted[index].strip() in ask("n-plus-one", *options)
 
 
 def test_a_function_has_the_share_of_the_table_of_functions(ask: Ask) -> None:
