@@ -149,7 +149,7 @@ _PROCESS_LIMITS: tuple[Rule[Process], ...] = (
     _HEAP_FULL,
     replace(
         _HEAP_FULL,
-        about="Its pauses are shorter, but they are what slow requests wait for.",
+        about="The old generation of a JVM stays nearly full, and its collections delay requests.",
         when=(*_OLD_GENERATION_IS_FULL, holds(Process.requests_wait_for_collector)),
     ),
     Rule(
