@@ -326,6 +326,7 @@ _STANDARD_METRICS = (
         min_change=_MIN_CHANGE_OF_BYTES,
     ),
     Metric("ipc", _ratio("instructions", "cycles"), Role.DETAIL, better=None),
+    Metric("ipc:u", _ratio("instructions:u", "cycles:u"), Role.DETAIL, better=None),
     Metric(FDATASYNC_P99, _gauge(FDATASYNC_P99), Role.DETAIL, format=duration_text),
 )
 """The built-in metrics, the most important first."""
