@@ -108,9 +108,6 @@ class Case:
     known_misses: dict[str, str] = field(default_factory=dict)
     """What kvtop gets wrong today, keyed by the check that fails: diagnosis, headline, consistent,
     numbers, profile or diff."""
-    known_false_claims: dict[str, str] = field(default_factory=dict)
-    """The false claims that kvtop makes today, keyed by their name in `never` or their kind of
-    finding."""
 
     @property
     def recording(self) -> Path:

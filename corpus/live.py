@@ -18,6 +18,7 @@ from typing import Any
 
 from corpus.case import Case, Program, read_cases
 from corpus.workspace import RecordError, Workspace
+from kvtop.formats.recording.reader import Recording
 
 MAX_SECONDS_TO_START = 60
 MAX_SECONDS_TO_RECORD = 100
@@ -127,10 +128,17 @@ class LiveRun:
         return {"cpu_percent": {name: round(100 * spent[name] / total, 1) for name in spent}}
 
     def _latencies(self, start: float, end: float) -> dict[str, Any]:
-        """Return what common/load.py measured between two monotonic times, if the case uses it."""
+        """Return what common/load.py measured, if the case uses it.
+
+        That covers the time in which requests were traced, or else ``start`` to ``end``.
+        """
         log = self.workspace.app / "requests.jsonl"
         if not log.exists():
             return {}
+        # kvtop says nothing about the requests that ended while it was starting.
+        recording = Recording.open(self.workspace.app / self.case.recording.name)
+        if traced := recording.load_state().requests.served.items:
+            start, end = traced[0].time - traced[0].interval, traced[-1].time
         complete_lines = log.read_text().split("\n")[:-1]
         requests = [one for one in map(json.loads, complete_lines) if start <= one["end"] <= end]
         failed = sum(not request["ok"] for request in requests)

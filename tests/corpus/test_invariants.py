@@ -190,6 +190,6 @@ def test_an_outline_has_at_most_eight_rows_and_adds_up(run: Run) -> None:
 def test_no_sentence_begins_with_a_pronoun(run: Run) -> None:
     for finding in run.findings:
         # A node's own error message is quoted as it was recorded.
-        detail = re.sub(r"writes are paused: .*? space\.", "", finding.detail)
+        detail = re.sub(r"writes are paused: .*?\. They resume", "", finding.detail)
         for text in (finding.headline, detail):
             assert not re.search(r"(^|\. )(They|It)\b", text)
