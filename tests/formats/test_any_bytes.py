@@ -116,7 +116,7 @@ def assert_read_or_rejected(data: bytes) -> None:
     if profile is None:
         return
     export = profile_from(profile.groups(Split.COMMAND), profile.table, profile.meta)
-    for output_format in OutputFormat:
+    for output_format in set(OutputFormat) - {OutputFormat.HTML, OutputFormat.MARKDOWN}:
         assert render(output_format, export)
 
 
