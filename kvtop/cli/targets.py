@@ -68,7 +68,6 @@ _ADVICE_FOR_OTHER_COMMANDS = {
     "mem": ("To sample memory accesses", _TYPE_IN_HELP.format("perf mem")),
     "annotate": ("To see a function's lines", "Then select it in perf top and press enter."),
     "attach": ("To profile a running program", ""),
-    "view": ("To open a recording or a profile", ""),
 }
 """Advice for commands of other profilers that kvtop lacks: the command's purpose, and the keys that
 open kvtop's equivalent."""
@@ -148,9 +147,7 @@ def reject_other_commands(parser: ArgumentParser, argv: Sequence[str]) -> None:
         return
     rest = argv[first + 1 :]
     arguments: Sequence[str]
-    if word == "view":
-        arguments = [*argv[:first], *rest] if others else ["FILE"]
-    elif word == "attach" and others:
+    if word == "attach" and others:
         arguments = [*argv[:first], *argv[first + 1 : others[0]], "-p", *argv[others[0] :]]
     else:
         # The operand of perf annotate is a function.

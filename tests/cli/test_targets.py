@@ -294,7 +294,6 @@ def test_the_machine_with_a_name_is_refused_in_the_words_that_were_typed() -> No
         ("annotate build_csv", "kvtop -p PID", "in perf top"),
         ("attach 123", "kvtop -p 123", ""),
         ("attach nginx --once", "kvtop -p nginx --once", ""),
-        ("view a.folded", "kvtop a.folded", ""),
     ],
 )
 def test_a_command_of_another_profiler_gets_the_way_to_its_view(
