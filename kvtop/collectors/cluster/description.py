@@ -40,10 +40,6 @@ LOG_FIGURES = "term", "commit", "applied"
 _LOG_KEYS = "file", *LOG_ROLES, "metrics"
 _LOG_GROUPS = "node", *LOG_FIGURES
 _REQUEST = re.compile(r"(?:(?P<method>GET|POST) +)?(?P<path>/[!-~]*)(?: +(?P<body>.+))?", re.DOTALL)
-_REPLACED_KEYS = {
-    "find": "was removed: list the program's name in programs, and attach with kvtop NAME",
-    "status": "was removed: use ports, [pages] and [figures]",
-}
 _UNITS = {"ns": 1e-9, "us": 1e-6, "ms": 1e-3, "kB": 1e3, "MB": 1e6, "KiB": 1 << 10, "MiB": 1 << 20}
 _WITH_UNIT = re.compile(r"(?P<selector>.*\S)\s+in\s+(?P<unit>\w+)", re.DOTALL)
 _Word = Annotated[str, Meta(pattern=r"\A[A-Za-z0-9_-]+\Z")]
@@ -187,19 +183,13 @@ def _settings(data: dict[str, Any]) -> Settings:
     known = Settings.__struct_fields__
     for key, value in data.items():
         if key not in known:
-            raise _BadKey(
-                key, _REPLACED_KEYS.get(key, f"is an unknown key: use {', '.join(known)}")
-            )
+            raise _BadKey(key, f"is an unknown key: use {', '.join(known)}")
         try:
             msgspec.convert({key: value}, Settings)
         except msgspec.ValidationError as error:
             problem = str(error).partition(" - at ")[0].replace("`", "").replace(" | null", "")
             raise _BadKey(key, f"is not valid: {problem[0].lower()}{problem[1:]}") from None
-    settings = msgspec.convert(data, Settings)
-    if old := settings.figures.pop("mean_sync_ms", None):  # Version 3.0 had no units.
-        texts = [old] if isinstance(old, str) else old
-        settings.figures["mean_sync"] = [f"{text} in ms" for text in texts]
-    return settings
+    return msgspec.convert(data, Settings)
 
 
 def _describe(path: Path, settings: Settings) -> Description:

@@ -25,8 +25,8 @@ LEADER_PATTERN = "[log]\nleader = 'a'\n"
         ("nodes = 3\nstrat = 'x'", "my.toml:2: strat is an unknown key"),
         ("nodes = '3'", "my.toml:1: nodes is not valid: expected int, got str"),
         ("nodes = 0", "nodes is not valid: expected int >= 1"),
-        ("\nfind = 'x'", "my.toml:2: find was removed: list the program's name in programs"),
-        ("[status]", "status was removed: use ports, [pages] and [figures]"),
+        ("\nfind = 'x'", "my.toml:2: find is an unknown key: use"),
+        ("[status]", "status is an unknown key: use"),
         (STARTED_NODES + "first = -1", "first is not valid: expected int >= 0"),
         # Commands
         ("client = 'x'\n" + LEADER_PATTERN, "client requires start"),

@@ -188,8 +188,8 @@ def test_a_unit_converts_the_bounds_of_a_histogram(tmp_path: Path) -> None:
     assert select_figures(description, {"status": page}).sync_histogram[0] == (0.5, 3)
 
 
-def test_a_description_for_version_3_0_keeps_its_milliseconds(tmp_path: Path) -> None:
-    description = describe(tmp_path, DESCRIPTION + 'mean_sync_ms = "status: mean"')
+def test_a_mean_is_converted_from_its_unit(tmp_path: Path) -> None:
+    description = describe(tmp_path, DESCRIPTION + 'mean_sync = "status: mean in ms"')
 
     assert select_figures(description, {"status": Response(200, b'{"mean": 500}')}).mean_sync == 0.5
 
