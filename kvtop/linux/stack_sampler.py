@@ -111,13 +111,23 @@ def open_event(tid: int, period_seconds: float) -> int:
         return _open_event(tid, period_seconds, flags=_USE_CLOCKID | _EXCLUDE_KERNEL)
 
 
-def open_tracepoint_counter(tracepoint_id: int, tid: int, cpu: int) -> int:
+def open_tracepoint_counter(tracepoint_id: int, condition: str, tid: int, cpu: int) -> int:
     """Open a perf event that only counts a tracepoint, also in new threads and children.
 
     A ``tid`` or ``cpu`` of -1 means any thread or any CPU. Raises OSError.
     """
     attr = _ATTR.pack(_PERF_TYPE_TRACEPOINT, _ATTR.size, tracepoint_id, 0, 0, 0, _INHERIT, *[0] * 8)
-    return _perf_event_open(attr, tid, cpu)
+    event = _perf_event_open(attr, tid, cpu)
+    return _with_filter(event, condition) if condition else event
+
+
+def _with_filter(event: int, condition: str) -> int:
+    try:
+        fcntl.ioctl(event, _PERF_EVENT_IOC_SET_FILTER, condition.encode() + b"\0")
+    except OSError:
+        os.close(event)
+        raise
+    return event
 
 
 def open_tracepoint(tracepoint_id: int, condition: str) -> Iterator[int]:
@@ -136,12 +146,7 @@ def open_tracepoint(tracepoint_id: int, condition: str) -> Iterator[int]:
             if error.errno == errno.ENODEV:  # The CPU is offline.
                 continue
             raise
-        try:
-            fcntl.ioctl(event, _PERF_EVENT_IOC_SET_FILTER, condition.encode() + b"\0")
-        except OSError:
-            os.close(event)
-            raise
-        yield event
+        yield _with_filter(event, condition)
 
 
 def register_index(name: str) -> int:

@@ -10,15 +10,18 @@ import sys
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from random import uniform
 from typing import NamedTuple
 
 from kvtop.linux.procfs import EVERY_PID, proc_bytes, threads_of
 from kvtop.linux.stack_sampler import open_tracepoint_counter
 
 _SECONDS_COUNTED = 0.05
-"""How long to count after each reading. Counting slows a loop of bare system calls by a third."""
+"""How long to count about once a second. Counting slows a loop of bare system calls by a third."""
 _MIN_SHARE_OF_IO = 0.1
 """Reads and writes, which the kernel always counts, set the scale if they are this frequent."""
+_MIN_CALLS = 200
+"""A smaller count would be noisier than the trace that it corrects."""
 _ANY = -1
 _MAX_DESCRIPTORS = 2000
 _COUNT_BYTES = 8
@@ -35,7 +38,8 @@ class _Reading(NamedTuple):
 class SyscallCounter:
     """Counts in some processes, and in the threads and children that they start. `close` it."""
 
-    def __init__(self, tracepoint_id: int, pids: Sequence[int]) -> None:
+    def __init__(self, tracepoint_id: int, pids: Sequence[int], condition: str = "") -> None:
+        """Start counting the hits of a tracepoint that match the filter ``condition``."""
         self._pids = pids
         if EVERY_PID in pids:
             places = [(_ANY, cpu) for cpu in range(os.cpu_count() or 1)]
@@ -45,36 +49,41 @@ class SyscallCounter:
         try:
             for tid, cpu in places if len(places) <= _MAX_DESCRIPTORS else ():
                 with suppress(ProcessLookupError):
-                    self._events.append(open_tracepoint_counter(tracepoint_id, tid, cpu))
+                    self._events.append(open_tracepoint_counter(tracepoint_id, condition, tid, cpu))
         except OSError:
             self._close_events()  # A count of only some threads would be wrong.
-        self._resume()
+        self._previous = self._read()
+        self._counted: tuple[_Reading, _Reading] | None = None
+        self._task = asyncio.create_task(self._count_now_and_then())
 
     def read_rate(self) -> float | None:
-        """Return the calls per second since the previous reading, or None if that is unknown."""
-        first, last, now = self._first, self._last, self._read()
-        if last is None or not self._events:
+        """Return the recent calls per second, or None if that is unknown."""
+        previous, self._previous = self._previous, self._read()
+        if self._counted is None:
             return None
-        self._resume()
+        (first, last), now = self._counted, self._previous
         calls, io_calls = last.calls - first.calls, last.io_calls - first.io_calls
-        if io_calls > _MIN_SHARE_OF_IO * calls and now.io_calls >= last.io_calls:
-            return calls / io_calls * (now.io_calls - first.io_calls) / (now.time - first.time)
+        if calls < _MIN_CALLS:
+            return None
+        if io_calls > _MIN_SHARE_OF_IO * calls and now.io_calls > previous.io_calls:
+            io_rate = (now.io_calls - previous.io_calls) / (now.time - previous.time)
+            return calls / io_calls * io_rate
         return calls / (last.time - first.time)
 
     def close(self) -> None:
         """Stop counting."""
-        self._timer.cancel()
+        self._task.cancel()
         self._close_events()
 
-    def _resume(self) -> None:
-        self._control(_PERF_EVENT_IOC_ENABLE)
-        self._first = self._read()
-        self._last: _Reading | None = None
-        self._timer = asyncio.get_running_loop().call_later(_SECONDS_COUNTED, self._pause)
-
-    def _pause(self) -> None:
-        self._last = self._read()
-        self._control(_PERF_EVENT_IOC_DISABLE)
+    async def _count_now_and_then(self) -> None:
+        while True:
+            self._control(_PERF_EVENT_IOC_ENABLE)
+            first = self._read()
+            await asyncio.sleep(_SECONDS_COUNTED)
+            self._counted = first, self._read()
+            self._control(_PERF_EVENT_IOC_DISABLE)
+            # At random, so that it does not always coincide with kvtop's own work.
+            await asyncio.sleep(uniform(0.5, 1.5))
 
     def _control(self, request: int) -> None:
         for event in self._events:

@@ -22,6 +22,7 @@ from kvtop.collectors.perf.script.source_frames import SourceFrames
 from kvtop.collectors.perf.script.unwinding import choose_call_graph
 from kvtop.collectors.perf.stream import Stream
 from kvtop.collectors.trace.base import RollingTotals, TraceCollector
+from kvtop.collectors.trace.counter import SyscallCounter
 from kvtop.collectors.trace.lock_waits import FUTEX, MUTEX_FUTEX, LockPoint, LockWaits, split_period
 from kvtop.collectors.trace.tracepoints import TracepointError, TracepointFormat, read_formats
 from kvtop.model.events import StackSample
@@ -43,6 +44,7 @@ _WAIT_OPCODES = [
     operation | flags for operation in _WAIT_OPERATIONS for flags in _FLAG_COMBINATIONS
 ]
 _FILTER = " || ".join(f"op == {op}" for op in _WAIT_OPCODES)
+_FUTEX_KINDS = "futex", "GIL (futex)", USER_MUTEX, CONDITION
 _UNKNOWN_CALLER = Frame(UNKNOWN_SYMBOL, "", FrameKind.UNKNOWN)
 
 
@@ -78,6 +80,7 @@ class Locks(TraceCollector):
     def prepare(self, formats: dict[str, TracepointFormat]) -> None:
         """Look up the futex tracepoints, and those for kernel locks if this kernel has them."""
         arguments = formats[_ENTER].reader("uaddr", "op", "val", "utime")
+        self._enter_id = formats[_ENTER].id
         self._points = {
             formats[_ENTER].id: LockPoint(True, arguments, is_futex=True),
             formats[_EXIT].id: LockPoint(False, None, is_futex=True),
@@ -97,6 +100,22 @@ class Locks(TraceCollector):
         return _Recording(
             pids, graph, self._points, self._table, self._substitutes, self._sources, self._totals
         )
+
+    def open_counter(self, pids: tuple[int, ...]) -> SyscallCounter:
+        """Count the waits for futexes."""
+        return SyscallCounter(self._enter_id, pids, _FILTER)
+
+    def scale_slice(self, calls: float) -> None:
+        """Scale the rows of futexes so that they add up to ``calls``."""
+        rows = [totals for key, totals in self._totals.items() if key.kind in _FUTEX_KINDS]
+        if not rows:  # The burst has overflowed perf's buffer, so divide as in the earlier ones.
+            for key, earlier in self._totals.sums().items():
+                if key.kind in _FUTEX_KINDS:
+                    rows.append(self._totals.totals_for(key))
+                    rows[-1].count = earlier.count
+        if traced := sum(totals.count for totals in rows):
+            for totals in rows:
+                totals.scale_count(calls / traced)
 
     def rows(self) -> tuple[LockRow, ...]:
         """Return one row per kind of lock, calling line, process and thread name."""

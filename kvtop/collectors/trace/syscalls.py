@@ -20,7 +20,7 @@ from typing import ClassVar
 
 from msgspec import Struct
 
-from kvtop.collectors.perf.trace import GAP, TraceEvent, TraceStream
+from kvtop.collectors.perf.trace import GAP, TraceEvent
 from kvtop.collectors.proc.sockets import Sockets
 from kvtop.collectors.trace.base import RollingTotals, TracepointCollector
 from kvtop.collectors.trace.counter import SyscallCounter
@@ -114,8 +114,6 @@ class Syscalls(TracepointCollector):
         """Each thread's current system call, by TID: (start in ns, number, first argument)."""
         self._names = names()
         self._files = OpenFiles()
-        self._recorded_pids: tuple[int, ...] = ()
-        self._counter: SyscallCounter | None = None
 
     def prepare(self, formats: dict[str, TracepointFormat]) -> None:
         """Look up the fields of the entry and exit tracepoints."""
@@ -124,31 +122,11 @@ class Syscalls(TracepointCollector):
         self._enter = enter.reader("id", "args")
         self._exit = leave.reader("id", "ret")
 
-    def record(self, pids: tuple[int, ...]) -> TraceStream:
-        """Create a stream that records these processes."""
-        self._recorded_pids = pids
-        return super().record(pids)
+    def open_counter(self, pids: tuple[int, ...]) -> SyscallCounter:
+        """Count all system calls."""
+        return SyscallCounter(self._exit_id, pids)
 
-    def on_stream_end(self) -> None:
-        """Stop counting."""
-        if self._counter is not None:
-            self._counter.close()
-            self._counter = None
-
-    def end_slice(self, seconds_recorded: float, seconds: float) -> None:
-        """End a time slice, after correcting its counts if it was traced only in bursts."""
-        rate = None if self._counter is None else self._counter.read_rate()
-        if rate is not None and seconds_recorded < seconds:
-            self._scale_to(rate * seconds_recorded)
-        if not self._is_part_time:
-            self.on_stream_end()
-        super().end_slice(seconds_recorded, seconds)
-
-    @property
-    def _is_part_time(self) -> bool:
-        return self._stream is not None and self._stream.timer.is_part_time
-
-    def _scale_to(self, calls: float) -> None:
+    def scale_slice(self, calls: float) -> None:
         """Scale the rows of the threads that tracing slowed, so that all add up to ``calls``."""
         by_thread = Counter[int]()
         for key, totals in self._totals.items():
@@ -162,8 +140,6 @@ class Syscalls(TracepointCollector):
 
     def take(self, events: list[TraceEvent]) -> None:
         """Match each exit with its thread's entry, and count the call."""
-        if self._counter is None and self._is_part_time:
-            self._counter = SyscallCounter(self._exit_id, self._recorded_pids)
         pending, enter_id, exit_id = self._pending, self._enter_id, self._exit_id
         for time_ns, kind, pid, tid, raw in events:
             if kind == enter_id and len(raw) >= self._enter.size:

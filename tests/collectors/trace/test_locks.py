@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from kvtop.collectors.perf.pipe import HEADER_ATTR, LOST, SAMPLE, Record
 from kvtop.collectors.perf.rewriter.substitute_files import SubstituteFiles
 from kvtop.collectors.trace.lock_waits import FUTEX, MUTEX_FUTEX, LockPoint, LockWaits, split_period
-from kvtop.collectors.trace.locks import Locks, futex_caller, kernel_caller, kernel_kind
+from kvtop.collectors.trace.locks import Locks, _Key, futex_caller, kernel_caller, kernel_kind
 from kvtop.model.events import Event
 from kvtop.model.events.trace import CONDITION, USER_MUTEX, LockRow, TraceReading
 from kvtop.model.profile.frames import Frame, make_frame
@@ -187,3 +187,18 @@ async def test_a_contended_lock_shows_long_waits() -> None:
         async with running(collector, events.append):
             # One thread sleeps for 50 ms while it holds the lock.
             await until(lambda: longest() > 0.04, 30)
+
+
+@pytest.mark.live
+def test_counted_futex_waits_are_divided_as_before_if_a_burst_is_lost() -> None:
+    collector = Locks(StackTable(), [1], SubstituteFiles())
+    caller = make_frame("work", "app")
+    for kind in ("futex", "futex", "futex", "condition", "spinlock"):
+        collector._totals.totals_for(_Key(kind, caller, 1, "app")).add(1000)
+
+    for _ in range(2):
+        collector.scale_slice(400)
+        collector.end_slice(0.1, 1.0)
+
+    counts = {row.kind: row.waits.count for row in collector.rows()}
+    assert counts == {"futex": 6000, "condition": 2000, "spinlock": 10}
