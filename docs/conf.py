@@ -28,7 +28,7 @@ _NAVIGATION = {
         "docs/diagnosis",
     ],
     "Go further": ["docs/recordings", "docs/fleet", "docs/store"],
-    "Look up": ["docs/reference", "BENCHMARKS", "SECURITY", "CHANGELOG"],
+    "Look up": ["docs/reference", "docs/descriptions", "BENCHMARKS", "SECURITY", "CHANGELOG"],
     "Develop": ["CONTRIBUTING", "docs/architecture", "docs/glossary", "corpus/README"],
 }
 

@@ -7,7 +7,7 @@
     [figures]
     role = "status: raft.state"
 
-docs/clusters.md has all keys. Every error names the file and, where possible, the line.
+docs/descriptions.md has all keys. Every error names the file and, where possible, the line.
 """
 
 from __future__ import annotations

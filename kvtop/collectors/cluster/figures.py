@@ -118,7 +118,7 @@ _Histogram = Annotated[Buckets, to_buckets]
 
 
 class Figures(Struct, frozen=True):
-    """The values read from a member in one poll. See ``[figures]`` in docs/clusters.md."""
+    """The values read from a member in one poll. See ``[figures]`` in docs/descriptions.md."""
 
     role: Annotated[Role | None, to_role] = None
     has_leader: Annotated[bool | None, _to_flag] = None

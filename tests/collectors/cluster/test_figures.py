@@ -164,7 +164,7 @@ def test_only_a_name_with_a_dot_is_looked_for_among_arguments(command: str, expe
 
 
 def test_every_figure_is_documented() -> None:
-    page = (Path(__file__).parents[3] / "docs/clusters.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/descriptions.md").read_text()
 
     assert [name for name in CONVERTERS if f"`{name}`" not in page] == []
 
