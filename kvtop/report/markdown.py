@@ -47,7 +47,7 @@ _WORD = re.compile(r"(?:\(?(?:GET|HEAD|POST|PUT|PATCH|DELETE|OPTIONS) (?=/))?\S+
 _QUOTATION = re.compile(r"""(?<![^\s(])(["'])(.+?)\1(?![^\s).,;:])""")
 """Matches a quoted query, command or message, in group 2."""
 _PLAIN_WORD = re.compile(
-    r"(?:[A-Z]?[a-zµ]++|[A-Z]++s?)(?:[-'/](?:[A-Z]?[a-z]++|[A-Z]++s?))*+"
+    r"(?:[A-Z]?[a-zµ]++|[A-Z]++s?)(?>[-'/](?:[A-Z]?[a-z]++|[A-Z]++s?))*+"
     r"|[~<>≥≤±+−-]?+\d[\d,.:-]*+(?:%|×|e-?\d+|[a-zµ]{1,2})?|p\d[\d.]*+|[kKMGT]i?B(?:/s)?|Hz|N\+1|[^\w:@#$`]{0,3}"
 )
 _BRACKETS = {"(": ")", "[": "]"}

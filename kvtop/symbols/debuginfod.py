@@ -30,7 +30,7 @@ _MAX_FETCHES = 500
 """Maximum number of debug files to download per run. A target can load any number of libraries,
 each with a new build ID."""
 _PLAIN_SERVER = re.compile(
-    r"(?!https:|file:)(?:\w++://)?+(?:[^/@]*+@)*+(?P<host>\[[^]]*+\]|[^/:]*+)", re.IGNORECASE
+    r"(?!https:|file:)(?>\w++://)?+(?>[^/@]*+@)*+(?P<host>\[[^]]*+\]|[^/:]*+)", re.IGNORECASE
 )
 _DEFAULT_LIMITS = {"DEBUGINFOD_MAXSIZE": str(1 << 30), "DEBUGINFOD_MAXTIME": "300"}
 """Default size (bytes) and time (seconds) limits per download. The user's environment overrides

@@ -35,7 +35,7 @@ _MAX_LENGTH_OF_PLAIN_WORD = 12
 _RUN = re.compile(r"[A-Za-z0-9+/_-]{16,}+")
 _PART = re.compile(r"[A-Za-z0-9]++")
 _LONG_PART = re.compile(r"[A-Za-z0-9]{10}")
-_HEX = re.compile(r"(?:0x)?+[0-9a-fA-F]++")
+_HEX = re.compile(r"(?>0x)?+[0-9a-fA-F]++")
 _HEX_TOKEN = re.compile(
     r"(?<![0-9a-f])(?:[0-9a-f]{20,}+|[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12})", re.IGNORECASE
 )

@@ -30,7 +30,7 @@ _CHUNKED = re.compile(rb"\ntransfer-encoding:[^\n]{0,20}chunked", re.IGNORECASE)
 _EVENT_STREAM = re.compile(
     rb"\ncontent-type: *(?:text/event-stream|multipart/x-mixed-replace)", re.IGNORECASE
 )
-_LAST_CHUNK = re.compile(rb"(?:\A|[\n\0])0+(?:;[^\r\n]*+)?\r\n(?:[\w-]++:[^\r\n]*+\r\n)*+\r\n\Z")
+_LAST_CHUNK = re.compile(rb"(?:\A|[\n\0])0+(?:;[^\r\n]*+)?\r\n(?>[\w-]++:[^\r\n]*+\r\n)*+\r\n\Z")
 """Matches the end of a chunked body, with any trailers. If the last chunk had its own buffer, the
 byte before it was not captured, and is absent or 0.
 """
