@@ -15,21 +15,24 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from itertools import groupby
 from math import ceil, inf, log2
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
+from kvtop.model.profile.ring import SampleRing
 from kvtop.model.profile.series import Cumulative, Series
+from kvtop.model.profile.stacks import StackTable
+from kvtop.model.state.history import EventList
 from kvtop.model.state.merged_readings import (
     merge_machine_activity,
     merge_process_activity,
     merge_served_requests,
     merge_stress_stats,
 )
-
-if TYPE_CHECKING:
-    from kvtop.model.state.run_state import RunState
+from kvtop.model.state.run_state import UNLIMITED_POINTS, RunInfo, RunState
+from kvtop.model.state.threads import MAX_INTERVALS, MAX_THREADS, ThreadHistory
 
 MAX_STEPS = 1800
 """How many steps a run is cut into at most. That is more than any chart has pixels."""
+_MAX_MARKERS = 50_000
 _MAX_GAP_SECONDS = 1.0
 """Two readings are not merged if more than this time between them was not measured."""
 _SECONDS_OF_TRACES = 4.0
@@ -48,7 +51,21 @@ class _Reading(Protocol):
 _R = TypeVar("_R", bound=_Reading)
 
 
-class Coarsening:
+def whole_run_state(
+    info: RunInfo, table: StackTable, max_intervals: int = MAX_INTERVALS
+) -> RunState:
+    """Return an empty state that stays bounded by lowering its resolution, not by forgetting.
+
+    This is the state for a report, which must describe the start of a long run as well.
+    """
+    state = RunState(info, SampleRing(table, inf), UNLIMITED_POINTS)
+    state.after_reading = _Coarsening().note_reading
+    state.threads = ThreadHistory(inf, max_intervals, max(MAX_THREADS, max_intervals // 10))
+    state.markers = EventList(_MAX_MARKERS)
+    return state
+
+
+class _Coarsening:
     """Merges the readings of a run state whenever another `MAX_STEPS` seconds were measured."""
 
     def __init__(self) -> None:

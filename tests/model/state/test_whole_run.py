@@ -30,6 +30,7 @@ from kvtop.model.events import (
 from kvtop.model.profile.ring import SampleRing
 from kvtop.model.profile.stacks import StackTable
 from kvtop.model.state import coarsening
+from kvtop.model.state.coarsening import whole_run_state
 from kvtop.model.state.history import ObservedRequests
 from kvtop.model.state.run_state import RunState
 from kvtop.model.state.threads import ThreadHistory
@@ -44,7 +45,7 @@ PID, SECONDS, STEPS = 7, 1000, 50
 def state(monkeypatch) -> RunState:
     """A run whose first tenth is busy, slow and failing, and was traced half of the time."""
     monkeypatch.setattr(coarsening, "MAX_STEPS", STEPS)
-    state = RunState.of_whole_run(make_state(has_cluster=False).info, StackTable())
+    state = whole_run_state(make_state(has_cluster=False).info, StackTable())
     state.apply(TargetsChanged(START, (Target("shop", PID, Role.OTHER),)))
     state.apply(ProcessUsage(START, "shop", PID, None, 1, 1, ""))
     for second in range(1, SECONDS + 1):
