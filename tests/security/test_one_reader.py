@@ -15,7 +15,6 @@ NOT_OF_TARGETS = {
     ("bpf/program.py", "types_path"): "the kernel's BTF",
     ("cluster/catalog.py", "path_of(name)"): "a description that comes with kvtop",
     ("cluster/certificates.py", "path"): "the user's certificates",
-    ("cluster/description.py", "path"): "the user's description",
     ("command.py", "Path(program)"): "the command that the user wants to run",
     (
         "perf/rewriter/raw_buffer.py",

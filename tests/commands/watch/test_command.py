@@ -86,7 +86,8 @@ def test_an_incident_is_saved_with_its_cause(
     assert 30 < minute.span[1] - minute.span[0] < 35
     report = (tmp_path / f"{match[1]}.html").read_text()
     assert "Core.append_entries (core.py) uses" in report
-    assert re.search(r"├ Node.step \(node.py\)\n.*└ Core.append_entries \(core.py\)", report)
+    text = re.sub(r"</?span[^>]*>", "", report)
+    assert re.search(r"├ Node.step \(node.py\)\n.*│ ├ Core.append_entries \(core.py\)", text)
     # The line and its report show the same diagnosis.
     assert f"<p>{line.partition('; meanwhile: ')[2].rpartition('  ')[0]}</p>" in report
     assert f", from {utc_text(minute.meta.run.wall_offset + minute.span[0])}" in report
