@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from kvtop.collectors.requests.records import Exchange
+from kvtop.util.bounded_dict import BoundedDict
 
 MIN_PAUSE_SECONDS = 0.25
 """Seconds of silence that end a response of unknown length. Later data is a notification or a
@@ -33,6 +34,14 @@ class Responses:
         """The exchanges that `settle` has already returned, but that the kernel may report again.
         Maps each ID to the time of its latest report.
         """
+        self._inferred_ends = BoundedDict[int, float](_MAX_REMEMBERED)
+        """The ends of the returned exchanges that were only inferred from a silence, by ID."""
+        self._cut_short = BoundedDict[str, int](_MAX_REMEMBERED)
+        """The routes on which a response went on after it was returned, with too low a latency.
+
+        A short silence no longer ends their responses. The value is the number of the route's next
+        latencies that are marked as lower bounds, in place of those that were too low.
+        """
 
     def settle(self, reported: Iterable[Exchange], now: float, is_last: bool) -> list[Exchange]:
         """Return the exchanges whose responses have ended, and the unanswered exchanges.
@@ -45,35 +54,51 @@ class Responses:
         for exchange in latest.values():
             if exchange.id in self._passed_on:
                 self._passed_on[exchange.id] = now
+                self._note_if_cut_short(exchange)
             elif exchange.is_unanswered or not exchange.is_open:
-                settled.append(_without_stream(exchange))
+                settled.append(self._final(exchange))
             elif exchange.stalled_seconds:
                 settled.append(exchange._replace(is_unanswered=True))
-            elif _is_over(exchange, now, is_last):
+            elif _is_over(exchange, now, is_last, may_resume=exchange.name in self._cut_short):
                 self._passed_on[exchange.id] = now
-                settled.append(_without_stream(exchange))
+                if exchange.is_response_complete is None and not _is_stream(exchange):
+                    self._inferred_ends[exchange.id] = exchange.ended
+                settled.append(self._final(exchange))
             elif len(self._growing) < _MAX_REMEMBERED:
                 self._growing[exchange.id] = exchange
         recent = [item for item in self._passed_on.items() if now - item[1] < MAX_QUIET_SECONDS]
         self._passed_on = dict(recent[-_MAX_REMEMBERED:])
         return settled
 
+    def _note_if_cut_short(self, exchange: Exchange) -> None:
+        end = self._inferred_ends.get(exchange.id)
+        if end is None or exchange.is_call:
+            return
+        if exchange.is_lower_bound or exchange.ended - end >= MIN_PAUSE_SECONDS:
+            del self._inferred_ends[exchange.id]
+            self._cut_short[exchange.name] = self._cut_short.get(exchange.name, 0) + 1
 
-def _is_over(exchange: Exchange, now: float, is_last: bool) -> bool:
+    def _final(self, exchange: Exchange) -> Exchange:
+        if _is_stream(exchange):
+            return exchange._replace(
+                ended=exchange.responded, client_seconds=0.0, is_lower_bound=True
+            )
+        if self._cut_short and not exchange.is_unanswered and self._cut_short.get(exchange.name):
+            self._cut_short[exchange.name] -= 1
+            return exchange._replace(is_lower_bound=True)
+        return exchange
+
+
+def _is_over(exchange: Exchange, now: float, is_last: bool, may_resume: bool) -> bool:
     if exchange.is_lower_bound and exchange.held_seconds and not is_last:
         return False  # TCP is holding back the response's last bytes.
     quiet_seconds = now - exchange.ended
     if exchange.is_response_complete is not None:
         return exchange.is_response_complete or quiet_seconds >= MAX_QUIET_SECONDS
-    return is_last or quiet_seconds >= MIN_PAUSE_SECONDS or _is_stream(exchange)
+    silence = MAX_SECONDS_OF_UNKNOWN_RESPONSE if may_resume else MIN_PAUSE_SECONDS
+    return is_last or quiet_seconds >= silence or _is_stream(exchange)
 
 
 def _is_stream(exchange: Exchange) -> bool:
     is_long = exchange.ended - exchange.responded > MAX_SECONDS_OF_UNKNOWN_RESPONSE
     return is_long and exchange.is_response_complete is None
-
-
-def _without_stream(exchange: Exchange) -> Exchange:
-    if not _is_stream(exchange):
-        return exchange
-    return exchange._replace(ended=exchange.responded, client_seconds=0.0)

@@ -23,6 +23,29 @@ def test_a_response_of_an_unknown_protocol_is_over_after_a_pause() -> None:
     assert responses.settle([], 2 + MIN_PAUSE_SECONDS, is_last=False) == [OPEN]
 
 
+def after_a_response_resumed() -> Responses:
+    responses = Responses()
+    responses.settle([OPEN], 3, is_last=False)
+    for now in 4, 5:
+        assert responses.settle([OPEN._replace(ended=4)], now, is_last=False) == []
+    return responses
+
+
+def test_a_response_that_resumes_after_it_was_counted_adds_one_lower_bound() -> None:
+    closed = [request(5, 6)._replace(id=OPEN.id + n, is_open=False) for n in (1, 2)]
+
+    later = after_a_response_resumed().settle(closed, 6, is_last=False)
+
+    assert [exchange.is_lower_bound for exchange in later] == [True, False]
+
+
+def test_a_pause_no_longer_ends_a_response_on_a_route_where_one_has_resumed() -> None:
+    responses, paused = after_a_response_resumed(), OPEN._replace(id=OPEN.id + 1, ended=5)
+
+    assert responses.settle([paused], 7, is_last=False) == []
+    assert [exchange.ended for exchange in responses.settle([], 10, is_last=False)] == [5]
+
+
 def test_an_incomplete_response_is_not_cut_short_when_tracing_pauses() -> None:
     assert Responses().settle([INCOMPLETE], 3, is_last=True) == []
 
@@ -30,4 +53,4 @@ def test_an_incomplete_response_is_not_cut_short_when_tracing_pauses() -> None:
 def test_an_endless_response_of_an_unknown_protocol_ends_at_its_first_byte() -> None:
     [stream] = Responses().settle([OPEN._replace(ended=60)], 60, is_last=False)
 
-    assert stream.ended == OPEN.responded
+    assert (stream.ended, stream.is_lower_bound) == (OPEN.responded, True)
