@@ -11,17 +11,22 @@ from collections.abc import Sequence
 
 from kvtop.commands.diff.functions import MAX_DRIFT
 from kvtop.commands.diff.model import Run
+from kvtop.commands.diff.time_blocks import measured_span
 from kvtop.diagnosis.cluster.slow_nodes import UNEXPLAINED
 from kvtop.diagnosis.kinds import new_diagnosis_updater
-from kvtop.diagnosis.model import Finding, Kind, Severity
+from kvtop.diagnosis.model import Finding, Kind
 from kvtop.diagnosis.wording.phrases import function_name
-from kvtop.model.profile.scope import WHOLE_RUN
+from kvtop.model.profile.scope import WHOLE_RUN, Scope, TimeRange
 from kvtop.model.state.run_state import RunState
 
 
-def read_findings(state: RunState) -> list[Finding]:
-    """Diagnose a whole recording, and return those of its findings that name a cause."""
-    shown = new_diagnosis_updater(state, is_final=True).diagnosis(WHOLE_RUN).shown
+def read_findings(state: RunState, skip: float = 0.0) -> list[Finding]:
+    """Diagnose a recording after its first ``skip`` seconds. Return the findings with a cause."""
+    scope = WHOLE_RUN
+    if skip:
+        start, end = measured_span(state)
+        scope = Scope(range=TimeRange(start + skip, end))
+    shown = new_diagnosis_updater(state, is_final=True).diagnosis(scope).shown
     return [finding for finding in shown if finding.cause or finding.kind is not Kind.SUMMARY]
 
 
@@ -44,12 +49,7 @@ def warnings_only_in(runs: Sequence[Run], others: Sequence[Run]) -> list[Finding
     if not all(run.is_recording for run in others):
         return []
     ours, theirs = (
-        {
-            (finding.rule_id, finding.route): finding
-            for run in side
-            for finding in run.findings
-            if finding.severity >= Severity.WARNING
-        }
+        {(finding.rule_id, finding.route): finding for run in side for finding in run.warnings}
         for side in (runs, others)
     )
     return [finding for key, finding in ours.items() if key not in theirs]

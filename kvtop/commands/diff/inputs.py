@@ -40,6 +40,7 @@ from kvtop.commands.diff.time_blocks import (
     why_requests_are_ignored,
 )
 from kvtop.config.settings import UsageError
+from kvtop.diagnosis.model import Severity
 from kvtop.formats.model import ReadOptions, RecordedProfile
 from kvtop.formats.url import is_clickhouse_url
 from kvtop.model.events import MarkerKind, SampleBatch, StackSample
@@ -245,8 +246,11 @@ def _load_run(path: str, table: StackTable, selection: Selection) -> Run:
     if selection.everything:
         run.hidden_managed = _functions_missing_from(run, profile)
     run.is_recording = isinstance(profile, RecordedProfile)
-    if isinstance(profile, RecordedProfile) and not (selection.is_partial or selection.everything):
-        run.findings = read_findings(profile.state)
+    if isinstance(profile, RecordedProfile):
+        findings = read_findings(profile.state, selection.skip)
+        run.warnings = [finding for finding in findings if finding.severity >= Severity.WARNING]
+        if not (selection.is_partial or selection.everything):
+            run.findings = findings
     run.remap(table, move_stacks(profile.table, table, run.stacks))
     if timing is not None:
         new_ids = move_stacks(profile.table, table, timing.block.profile.counts)

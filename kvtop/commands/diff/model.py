@@ -233,6 +233,9 @@ class Run(Struct):
     routes: Mapping[str, RouteRun] = field(default_factory=dict)
     findings: Sequence[Finding] = ()
     """The diagnosis's findings about causes. Empty unless a whole recording is compared."""
+    warnings: Sequence[Finding] = ()
+    """The diagnosis's warnings about the compared time, whichever processes and event are compared.
+    """
     possible_excess: Mapping[str, float] = field(default_factory=dict)
     """For each metric whose value is only a lower bound, how much higher the truth may be."""
     timed_routes: frozenset[str] = frozenset()

@@ -137,6 +137,15 @@ def test_a_latency_limit_does_not_pass_because_requests_now_fail(diff):
     assert code == 2 and "may have done less" in text
 
 
+@pytest.mark.parametrize("option", ["--skip=2", "--everything", "--target=*"])
+def test_an_option_does_not_hide_the_warning_of_one_run(capsys, option):
+    healthy, throttled = (str(RECORDINGS / f"{name}.kvtop") for name in ("ok-asio", "cpu-quota"))
+
+    main(["diff", healthy, throttled, option])
+
+    assert re.search("only after.*CPU throttled", capsys.readouterr().out)
+
+
 def test_a_warning_that_only_one_run_has_is_shown(capsys):
     healthy, throttled = (str(RECORDINGS / f"{name}.kvtop") for name in ("ok-asio", "cpu-quota"))
 
