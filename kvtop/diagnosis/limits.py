@@ -381,18 +381,20 @@ _HOST_LIMITS: tuple[Rule[HostOfProgram], ...] = (
     ),
 )
 
+_FAILURES = "requests get an error or no response"
 _FAILING_ROUTE: Rule[Responses] = Rule(
     "failing-endpoint",
-    "Most responses of a route are HTTP's 5xx or server errors of gRPC, so its latency is not that "
-    "of its real work.",
+    "Most requests of a route get no response, HTTP's 5xx or a server error of gRPC, so its "
+    "latency is not that of its real work.",
     (
         at_least(Responses.share_of_errors, 0.5, "The median is then the latency of a failure."),
         at_least(Responses.errors, 5, "Fewer may be one client's bad request, and its retries."),
         lacks(Responses.are_errors_of_database),
     ),
     lambda route: (
-        f"fails: {percent(route.share_of_errors)} of its {route.measured.count:,} responses "
-        f"are errors{optional(' (', route.error_status, ')')}"
+        f"fails: {percent(route.share_of_errors)} of its {route.measured.count:,} "
+        f"{_FAILURES if route.measured.abandoned else 'responses are errors'}"
+        f"{optional(' (', route.error_status, ')')}"
     ),
     "look for the error in the server's log",
     lambda route: "The route's latency includes these responses.",
@@ -454,10 +456,14 @@ def failing_routes(snapshot: Snapshot, rule_log: RuleLog) -> list[Finding]:
     """Return a finding for each route that mostly fails, the worst first."""
     if snapshot.traffic is None:
         return []
-    routes = (route for route in snapshot.traffic.routes if route.errors and not route.is_long_poll)
+    routes = (
+        route
+        for route in snapshot.traffic.routes
+        if route.outcomes.failed and not route.is_long_poll
+    )
     return [
         finding
-        for route in sorted(routes, key=lambda route: route.error_share, reverse=True)
+        for route in sorted(routes, key=lambda route: -route.estimated_outcomes.failed_share)
         for finding in check_rules(
             [_FAILING_ROUTE], Responses(route, snapshot.traffic.requests), rule_log
         )

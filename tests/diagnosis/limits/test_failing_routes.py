@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.model.events import KernelState
+from kvtop.model.events import KernelState, ServedRequests
 from tests.diagnosis.scenario import Scenario
-from tests.diagnosis.served import SLOW_ROUTE, light_server, serve
+from tests.diagnosis.served import SLOW_ROUTE, light_server, route, serve
 from tests.factories.observed import InState, observed
 
 QUICK = InState(KernelState.RUNNING, 0.002)
@@ -25,6 +25,18 @@ def test_a_few_errors_are_no_problem(errors: int, expected: list[str]) -> None:
     seconds = range(10, 10 + errors)
     scenario = serve(light_server(), QUICK, fast=99, slow_in=seconds, errors_per_second=1)
     assert scenario.rule_ids == expected
+
+
+def test_a_route_that_drops_its_requests_fails() -> None:
+    scenario = light_server()
+    for second in range(1, scenario.seconds + 1):
+        dropped = route("GET /cart", 0.002, 50, abandoned=50)
+        scenario.event(ServedRequests(second, 1.0, 1.0, (dropped,)))
+
+    [finding] = scenario.diagnose().findings
+
+    assert finding.headline.startswith("GET /cart fails: 100% of its ")
+    assert finding.headline.endswith(" requests get an error or no response")
 
 
 def failing_with(status: str) -> Scenario:
