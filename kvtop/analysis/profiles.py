@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from kvtop.analysis.cpu_profile import cpu_profile, native_profile, scaled_to_observed_stacks
 from kvtop.analysis.wall_profile import WaitOptions, wall_profile
-from kvtop.model.events import WALL_CLOCK, is_cpu_time
+from kvtop.model.events import WALL_CLOCK, Role, is_cpu_time
 from kvtop.model.profile.model import Profile
 from kvtop.model.profile.ring import ALL_SAMPLES, SampleFilter, Weight
 from kvtop.model.profile.units import apportion
@@ -61,6 +61,16 @@ def profile_of(
     if measure in (Measure.WALL, Measure.WAIT):
         return wall_profile(state, samples, waits or WaitOptions(), measure is Measure.WAIT)
     return _sampled_profile(state, samples, measure, weight, state.sample_revision)
+
+
+def without_clients(state: RunState, samples: SampleFilter) -> SampleFilter:
+    """Return a filter that leaves out a cluster's stress clients, unless ``samples`` names targets.
+
+    A table of functions then describes the same processes as the counters do.
+    """
+    if not state.info.starts_load or samples.labels is not None or samples.tids is not None:
+        return samples
+    return replace(samples, roles=frozenset(Role) - {Role.CLIENT})
 
 
 def upstream_counts(state: RunState, samples: SampleFilter) -> Mapping[int, int]:

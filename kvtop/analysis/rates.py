@@ -138,6 +138,23 @@ def machine_rate(
     return combined_rate(state, {"": amounts}, start, end)
 
 
+def per_operation(
+    state: RunState, rate: Callable[[float, float], float | None], start: float, end: float
+) -> float | None:
+    """Return the amount of a metric per operation or request, or None if there were none.
+
+    ``rate(start, end)`` is the metric per second. Only the time in which both the metric and the
+    operations were measured counts, so a gap in either does not distort the result.
+    """
+    counted = state.throughput.operations
+    amount = operations = 0.0
+    for first, last in counted.spans(start, end):
+        if (per_second := rate(first, last)) is not None:
+            amount += per_second * (last - first)
+            operations += counted.between(first, last) or 0.0
+    return amount / operations if operations else None
+
+
 def combined_rate(
     state: RunState, counters: Mapping[str, Cumulative], start: float = -inf, end: float = inf
 ) -> float | None:

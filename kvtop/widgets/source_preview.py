@@ -28,6 +28,8 @@ class _Source:
     def __init__(self, sources: SourceIndex, frame: Frame) -> None:
         self.file, self.line = frame.file, frame.line
         self.lines: Sequence[str] = ()
+        self.first_known_line = 1
+        """A recording has only the lines of the function, and not those above it."""
         self.is_hot_line = frame.line != frame.function.line
         text = sources.file(self.file)
         recorded = sources.functions.get((frame.symbol, self.file))
@@ -38,6 +40,7 @@ class _Source:
         elif recorded is not None:
             self.lines = ("",) * (recorded.first_line - 1) + recorded.lines
             self.line = self.line or recorded.first_line
+            self.first_known_line = recorded.first_line
 
     @property
     def is_available(self) -> bool:
@@ -154,7 +157,8 @@ class SourcePreview(Pane):
         self, function: FunctionWeights, source: _Source, height: int
     ) -> Iterator[Strip]:
         lines_above = height // 2 if source.is_hot_line else 0
-        first = max(0, min(source.line - 1 - lines_above, len(source.lines) - height))
+        first = min(source.line - 1 - lines_above, len(source.lines) - height)
+        first = max(first, source.first_known_line - 1)
         is_dark = self.app.current_theme.dark
         for number, text in enumerate(source.lines[first : first + height], first + 1):
             weight = function.lines.get(number, 0)

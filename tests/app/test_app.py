@@ -574,10 +574,18 @@ async def test_waits_are_recorded_only_while_a_flamegraph_shows_them(run: Run) -
         assert run.session.collectors.followed == [True, False, True, False]
 
 
+@pytest.mark.parametrize("size", [(80, 24), (120, 40), (200, 50)])
+async def test_a_new_load_is_shown_at_every_size(run: Run, size: tuple[int, int]) -> None:
+    async with run.app.run_test(size=size) as run.pilot:
+        text = await run.press("plus")
+
+        assert f"load {run.session.load:,}/s" in text + str(run.toasts())
+
+
 async def test_the_flamegraph_can_be_grouped_by_process(run: Run) -> None:
     async with run.app.run_test(size=(200, 50)) as run.pilot:
-        assert "ext4_sync_file" in await run.press("f")
-        assert "by role" in await run.press("g")
+        text = await run.press("f")
+        assert "ext4_sync_file" in text and "by role" in text
         text = await run.press("g")
         assert "by process" in text and all(f"node{n}" in text for n in range(3))
 

@@ -47,18 +47,34 @@ def test_perf_top_has_room_for_its_rows(
     assert layout(columns, lines, target_rows)[Slot.PERF_TOP].height >= frame_and_titles + rows
 
 
-@given(st.integers(120, 400), st.integers(40, 120), TARGET_ROWS)
-def test_the_panes_with_a_time_axis_form_one_column(columns: int, lines: int, rows: int) -> None:
-    regions = layout(columns, lines, rows)
+@given(st.integers(1, 400), st.integers(40, 120), TARGET_ROWS, st.booleans())
+def test_the_flamegraph_has_the_whole_width(
+    columns: int, lines: int, rows: int, wide_targets: bool
+) -> None:
+    regions = dashboard_layout(columns, lines - 2, rows, wide_targets=wide_targets)
 
-    slots = Slot.FIRST_CHART, Slot.SECOND_CHART, Slot.PERF_STAT
-    assert {regions[slot].column_span for slot in slots} == {(regions[slots[0]].x, columns)}
+    assert regions[Slot.FLAMEGRAPH].width == columns
+
+
+@given(st.integers(120, 400), st.integers(40, 120), TARGET_ROWS)
+def test_wide_targets_have_the_whole_width_and_displace_no_pane(
+    columns: int, lines: int, rows: int
+) -> None:
+    regions = dashboard_layout(columns, lines - 2, rows, wide_targets=True)
+
+    assert regions[Slot.TARGETS].width == columns
+    assert regions.keys() == layout(columns, lines, rows).keys()
 
 
 @pytest.mark.parametrize(
     "lay_out",
-    [dashboard_layout, partial(dashboard_layout, has_profile=False), machine_layout],
-    ids=["dashboard", "without a profile", "machine"],
+    [
+        dashboard_layout,
+        partial(dashboard_layout, has_profile=False),
+        partial(dashboard_layout, wide_targets=True),
+        machine_layout,
+    ],
+    ids=["dashboard", "without a profile", "wide targets", "machine"],
 )
 @given(st.integers(1, 400), st.integers(1, 120), TARGET_ROWS)
 def test_the_panes_tile_the_screen(

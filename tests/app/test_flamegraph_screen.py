@@ -199,7 +199,7 @@ async def test_the_table_lists_self_and_total_by_self(
 
 async def test_raw_symbols_stay_switched_on_in_perf_top(tmp_path: Path) -> None:
     async with flamegraph(tmp_path, c_program()) as (run, _):
-        assert re.search(r"35% +35% .* vfs_write", await run.press("a", "escape"))
+        assert re.search(r"35% █\S* +35% .* vfs_write", await run.press("a", "escape"))
 
 
 async def test_the_symbols_tab_of_perf_top_switches_the_table_too(tmp_path: Path) -> None:
@@ -272,16 +272,6 @@ async def test_the_small_pane_gives_the_shares_of_the_selected_frame(tmp_path: P
         run.app.shown.dashboard.flamegraph.focus()
 
         assert re.search(r"parse +total 45.0% +self 5.0%", await run.press("down", "down", "left"))
-
-
-@pytest.mark.parametrize(("size", "has_list"), [((120, 40), False), ((200, 50), True)])
-async def test_only_a_wide_pane_has_the_list_beside_the_graph(
-    tmp_path: Path, size: tuple[int, int], has_list: bool
-) -> None:
-    async with dashboard(tmp_path, c_program(), size) as run:
-        await run.text()
-
-        assert ("55.0% render" in widget_text(run.app.shown.dashboard.flamegraph)) is has_list
 
 
 async def test_the_unsampled_kernel_says_how_to_see_its_functions(tmp_path: Path) -> None:

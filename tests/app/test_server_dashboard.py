@@ -99,13 +99,13 @@ async def test_partial_tracing_is_disclosed(tmp_path: Path) -> None:
 async def test_a_long_poll_has_no_latency(tmp_path: Path) -> None:
     text = await screen(tmp_path, server_state([ITEMS, LONG_POLL]))
 
-    assert re.search(r"GET /events +1 +– +– +– +long poll", text)
+    assert re.search(r"GET /events +1 +– +– +long poll", text)
 
 
 async def test_unanswered_requests_are_counted_and_have_no_latency(tmp_path: Path) -> None:
     text = await screen(tmp_path, server_state([ITEMS, STUCK]))
 
-    assert re.search(r"POST /pay +0 +– +– +– +2 unanswered for up to 11 s", text)
+    assert re.search(r"POST /pay +0 +– +– +2 unanswered for up to 11 s", text)
 
 
 async def test_a_multiplexed_port_has_no_numbers_and_no_charts(tmp_path: Path) -> None:

@@ -94,12 +94,15 @@ def test_no_column_comes_goes_or_moves(size: Size) -> None:
 
 @ALL_SIZES
 def test_perf_stat_keeps_its_rows(size: Size) -> None:
-    assert len({moment.counter_names for moment in moments_at(size)}) == 1
+    *earlier, last = (moment.counter_names for moment in moments_at(size))
+
+    assert set(earlier) <= {last, last[:-1]}
+    assert last[-1] == "disk read"  # The first read of the recording adds this row.
 
 
 @ALL_SIZES
 def test_the_time_axis_keeps_its_length(size: Size) -> None:
-    assert {label for moment in moments_at(size) for label in moment.axis_labels} == {" -60 s "}
+    assert {label for moment in moments_at(size) for label in moment.axis_labels} == {" -30 s "}
 
 
 @ALL_SIZES

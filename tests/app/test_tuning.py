@@ -77,7 +77,7 @@ async def test_the_panes_show_the_last_seconds_right_after_a_change(run: Run) ->
         state.apply(Marker(state.newest, MarkerKind.TUNING, "group commit off"))
         text = await run.text()
         assert "last 2 s" in text and " live " in text
-        assert re.search(r"│ [\d,]+ ops/s", text)
+        assert re.search(r"─ [\d,]+ ops/s", text)
         assert run.app.shown.dashboard.perf_top.items
 
 

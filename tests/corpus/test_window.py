@@ -19,7 +19,7 @@ from kvtop.app.screens.timeline import TimelineScreen
 from kvtop.config.settings import Config
 from kvtop.diagnosis.model import Finding
 from kvtop.formats.recording.reader import Recording
-from kvtop.model.events import MarkerKind
+from kvtop.model.events import MarkerKind, Role
 from kvtop.model.profile.code_origin import CodeOrigin, code_origin
 from kvtop.model.profile.scope import TimeRange
 from kvtop.model.profile.tree import ROOT
@@ -168,7 +168,7 @@ def check_routes(replay: Replay) -> None:
 def check_cpu(replay: Replay) -> None:
     """The chart of the CPU usage and perf stat agree."""
     dashboard = replay.dashboard
-    cores = number_in(widget_text(dashboard.perf_stat), r"task-clock +([\d.]+) cores")
+    cores = number_in(widget_text(dashboard.perf_stat), r"perf stat ─+ ([\d.]+) cores")
     percent = number_in(widget_text(dashboard.cpu), r"CPU (\d+)%") if dashboard.cpu.display else ""
     if cores and percent:
         assert round(100 * float(cores)) == int(percent)
@@ -214,8 +214,10 @@ async def test_a_kill_does_not_wipe_the_profile() -> None:
         top, graph = map(widget_text, (replay.dashboard.perf_top, replay.dashboard.flamegraph))
 
         assert "last 4 s, since the kill" in replay.header
-        assert "last 6 s  100 samples  including time before the change" in top
-        assert "last 6 s" in graph
+        own_time = number_in(
+            top, r"(last [5-9] s)  100 samples  without clients  including time before"
+        )
+        assert own_time and own_time in graph
 
 
 async def test_a_pause_keeps_the_profile_that_reaches_back() -> None:
@@ -223,7 +225,9 @@ async def test_a_pause_keeps_the_profile_that_reaches_back() -> None:
         await replay.go_to(inf)
         replay.app.shown.toggle_pause()
 
-        assert FlameSnapshot(replay.dashboard.viewer).cpu.total == 100
+        threads = FlameSnapshot(replay.dashboard.viewer).cpu.counts_by_thread
+        of_nodes = (counts for thread, counts in threads.items() if thread.role is not Role.CLIENT)
+        assert sum(sum(counts.values()) for counts in of_nodes) == 100
 
 
 async def test_a_range_that_the_user_chose_is_not_lengthened() -> None:

@@ -37,7 +37,7 @@ count_stock()
 def test_a_new_user_kills_the_leader_opens_source_and_saves_the_svg(tmp_path: Path) -> None:
     with Terminal([*KVTOP, "--rate", "500"], 120, 40, tmp_path) as terminal:
         leader = terminal.wait_for(LEADER)[1]
-        terminal.wait_for(rf"{leader}:  x kill[\s\S]* [1-9][\d,]* ops/s")
+        terminal.wait_for(rf"Throughput ─+ [1-9][\d,]* ops/s[\s\S]*{leader}:  x kill")
 
         terminal.keys("x")
         new_leader = terminal.wait_for(r"(node\d) elected \(term \d+\) after")[1]

@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.live, pytest.mark.alone]
 
 Start = Callable[..., Terminal]
 BEFORE_RATE = r"Throughput(?: ─+|.*\n.*││) "
-"""The rate is in the border of a small chart, and in the first row of a larger one."""
+"""The rate is in the border of a chart, or in the first row of the smallest one."""
 SERVING = rf"{BEFORE_RATE}[1-9][\d,]* ops/s"
 STEADY = r"\A.*last ([6-9]|\d\d) s"
 """The header, once there is something to compare the next change with."""
@@ -52,7 +52,8 @@ def select_node(terminal: Terminal, name: str) -> None:
 
 def read_the_dashboard(terminal: Terminal) -> None:
     # On a small screen, the latencies share a pane with the throughput.
-    terminal.wait_for(r"(?s)0 Diagnosis.*1 Raft.*2 perf top.*4 Throughput.*p99 \d.*6 perf stat")
+    terminal.wait_for(r"(?s)0 Diagnosis.*1 Raft.*2 perf top.*6 perf stat")
+    terminal.wait_for(r"(?s)4 Throughput.*p99 \d")
     terminal.keys("0")
     terminal.wait_for(
         r"(?s)reaching the leader.*replication to a majority.*apply and reply.*restore"
@@ -64,7 +65,7 @@ def read_the_dashboard(terminal: Terminal) -> None:
 def find_a_hotspot(terminal: Terminal) -> None:
     terminal.keys("h")
     terminal.wait_for(
-        in_diagnosis(r"[▲●][^▲]*audit_checksum[\s│]+\(audit\.py:\d+\)[^╰]*╰.*enter source")
+        in_diagnosis(r"[▲●][^▲]*audit_checksum[^╰]+\(audit\.py:\d+\)[\s\S]*enter source.*\n╭ 1")
     )
     terminal.keys("Enter")
     terminal.wait_for(r"╭ audit_checksum[\s\S]*_apply_commands[\s\S]*for byte in")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from itertools import takewhile
 from pathlib import Path
 
 import pytest
@@ -12,7 +13,9 @@ from kvtop.model.events import (
     CommandExit,
     CounterReading,
     Overhead,
+    ProcessUsage,
     Role,
+    StressStats,
     Target,
     TargetsChanged,
     ThreadActivity,
@@ -50,8 +53,14 @@ async def rows(state: RunState, directory: Path, scope: Scope | None = None) -> 
     async with run.app.run_test(size=(120, 12)) as run.pilot:
         await run.press("6")
         lines = widget_text(run.app.shown.dashboard.perf_stat).splitlines()[1:-1]
-    texts = (" ".join(re.sub(f"│|{CURVE}", " ", line).split()) for line in lines)
-    return [text for text in texts if text and not text.startswith("graph: 0 to")]
+    table = takewhile(lambda line: line.strip("│ ") and "┈" not in line, lines)
+    return [" ".join(re.sub(rf"│|{CURVE}|-[\d.]+ s ", " ", line).split()) for line in table]
+
+
+async def rates(state: RunState, directory: Path, scope: Scope | None = None) -> list[str]:
+    """Return each row's name and its value per second."""
+    _, *lines = await rows(state, directory, scope)
+    return [re.match(r"[a-z -]+\S+( [kMG]?B?m?s?(?= |$))?", line)[0] for line in lines]
 
 
 @pytest.mark.parametrize(
@@ -59,11 +68,11 @@ async def rows(state: RunState, directory: Path, scope: Scope | None = None) -> 
     [
         ({"cycles": 400, "instructions": 600}, "IPC 1.50"),
         ({"cycles:u": 400, "instructions:u": 600}, "IPC:u 1.50"),
-        ({"cache-references": 400, "cache-misses": 100}, "cache-miss rate 25.0%"),
-        ({"slots": 1000, "topdown-be-bound": 450}, "backend bound 45.0%"),
+        ({"cache-references": 400, "cache-misses": 100}, "cache-miss rate 25.0 %"),
+        ({"slots": 1000, "topdown-be-bound": 450}, "backend bound 45.0 %"),
     ],
 )
-async def test_a_ratio_follows_its_events(
+async def test_two_events_give_their_ratio(
     tmp_path: Path, counts: dict[str, int], ratio: str
 ) -> None:
     """The readings are constructed, because virtual machines have no hardware counters."""
@@ -71,7 +80,8 @@ async def test_a_ratio_follows_its_events(
     for event, value in counts.items():
         count(state, "a", event, value)
 
-    assert (await rows(state, tmp_path))[2:] == [ratio]
+    _, *lines = await rows(state, tmp_path)
+    assert ratio in lines and len(lines) == 3
 
 
 async def test_the_smallest_pane_shows_the_hardware_counters(tmp_path: Path) -> None:
@@ -84,7 +94,7 @@ async def test_the_smallest_pane_shows_the_hardware_counters(tmp_path: Path) -> 
         lines = widget_text(run.app.shown.dashboard.perf_stat).splitlines()[1:6]
 
     names = [line.split()[1] for line in lines]
-    assert names == ["cycles", "instructions", "IPC", "cache-misses", "branch-misses"]
+    assert names == ["cycles", "instructions", "IPC", "cache-miss", "branch-miss"]
 
 
 async def test_billions_fit_into_the_column_of_a_process(tmp_path: Path) -> None:
@@ -92,7 +102,7 @@ async def test_billions_fit_into_the_column_of_a_process(tmp_path: Path) -> None
     count(state, "a", "cycles", 3_412_345_678, running=0.5)
     count(state, "b", "cycles", 999_999, running=0.5)
 
-    assert (await rows(state, tmp_path))[1] == "cycles ~3.41G/s ~3.41G/s ~1M/s"
+    assert (await rows(state, tmp_path))[1] == "cycles ~3.41 G ~3.41 G ~3.41 G ~1 M"
 
 
 async def test_a_multiplexed_counter_is_marked_as_an_estimate(tmp_path: Path) -> None:
@@ -101,12 +111,12 @@ async def test_a_multiplexed_counter_is_marked_as_an_estimate(tmp_path: Path) ->
     count(state, "b", "task-clock", 250, running=0.5)
 
     assert await rows(state, tmp_path) == [
-        "all a b",
-        "task-clock ~0.75 cores 0.50 cores ~0.25 cores",
+        "per s total a b",
+        "task-clock ~750 ms ~750 ms 500 ms ~250 ms",
     ]
 
 
-@pytest.mark.parametrize(("seconds", "value"), [(10, "≥100/s"), (40, "100/s")])
+@pytest.mark.parametrize(("seconds", "value"), [(10, "≥100"), (40, "100")])
 async def test_a_mean_is_an_estimate_while_its_window_has_an_inexact_reading(
     tmp_path: Path, seconds: int, value: str
 ) -> None:
@@ -114,7 +124,7 @@ async def test_a_mean_is_an_estimate_while_its_window_has_an_inexact_reading(
     for second in range(1, seconds + 1):
         count(state, "a", "context-switches", 100, second, running=0.5 if second == 3 else 1.0)
 
-    assert await rows(state, tmp_path) == [f"context-switches {value}"]
+    assert await rates(state, tmp_path) == [f"context-switches {value}"]
 
 
 async def test_a_reading_counts_only_for_its_time_in_the_window(tmp_path: Path) -> None:
@@ -123,7 +133,7 @@ async def test_a_reading_counts_only_for_its_time_in_the_window(tmp_path: Path) 
     for second in range(12, 21):
         count(state, "a", "page-faults", 0, second=second)
 
-    assert await rows(state, tmp_path, Scope(since=WindowStart(START + 10))) == ["page-faults 90/s"]
+    assert await rates(state, tmp_path, Scope(since=WindowStart(START + 10))) == ["page-faults 90"]
 
 
 async def test_a_reading_from_before_the_window_is_neither_shown_nor_added(tmp_path: Path) -> None:
@@ -131,10 +141,10 @@ async def test_a_reading_from_before_the_window_is_neither_shown_nor_added(tmp_p
     count(state, "a", "page-faults", 1430, second=1)
     count(state, "b", "page-faults", 7, second=40)
 
-    assert (await rows(state, tmp_path))[1] == "page-faults 7/s – 7/s"
+    assert (await rows(state, tmp_path))[1] == "page-faults 7.0 1.44 k – 7.0"
 
 
-@pytest.mark.parametrize(("is_down", "expected"), [(False, "143/s"), (True, "–")])
+@pytest.mark.parametrize(("is_down", "expected"), [(False, "143"), (True, "–")])
 async def test_a_cluster_that_is_down_counts_nothing(
     tmp_path: Path, is_down: bool, expected: str
 ) -> None:
@@ -143,7 +153,7 @@ async def test_a_cluster_that_is_down_counts_nothing(
     if is_down:
         state.apply(TargetsChanged(START + 1, ()))
 
-    assert await rows(state, tmp_path) == [f"page-faults {expected}"]
+    assert await rates(state, tmp_path) == [f"page-faults {expected}"]
 
 
 @pytest.mark.parametrize(
@@ -157,7 +167,7 @@ async def test_a_rate_is_the_mean_of_the_shown_time(
     for second in 1, 2, 3:
         count(state, "a", "page-faults", 100 * second, second)
 
-    assert await rows(state, tmp_path, scope) == [f"page-faults {mean}/s"]
+    assert await rates(state, tmp_path, scope) == [f"page-faults {mean}"]
 
 
 async def test_waiting_threads_come_before_page_faults_and_dirtied_pages(tmp_path: Path) -> None:
@@ -168,8 +178,8 @@ async def test_waiting_threads_come_before_page_faults_and_dirtied_pages(tmp_pat
         process_activity(START + 1, 1.0, "a", 1, threads=(waiting,), disk_written_bytes=1_900_000)
     )
 
-    expected = ["run queue 0.50 threads", "page-faults 7/s", "pages dirtied 1.9 MB/s"]
-    assert (await rows(state, tmp_path))[:3] == expected
+    expected = ["run queue 500 ms", "page-faults 7.0", "pages dirtied 1.9 MB"]
+    assert (await rates(state, tmp_path))[2:5] == expected
 
 
 async def test_a_socket_server_is_not_said_to_make_no_reads_and_writes(tmp_path: Path) -> None:
@@ -177,7 +187,8 @@ async def test_a_socket_server_is_not_said_to_make_no_reads_and_writes(tmp_path:
     state = state_with_targets("a")
     state.apply(process_activity(START + 1, 1.0, "a", 1, calls=0, total_bytes=0))
 
-    assert [row.split()[0] for row in await rows(state, tmp_path)] == ["run", "pages", "disk"]
+    names = [row.split()[0] for row in await rates(state, tmp_path)]
+    assert names == ["user", "system", "run", "pages", "disk"]
 
 
 @pytest.mark.parametrize("factor", [0.8, 1.2])
@@ -186,7 +197,7 @@ async def test_a_change_is_visible_in_a_graph_of_one_line(tmp_path: Path, factor
     for second in range(1, 61):
         count(state, "a", "page-faults", 1000 * (factor if second > 50 else 1), second)
     pane = PerfStatPane(Run(tmp_path, state=state).app.shown)
-    async with WidgetApp(pane).run_test(size=(48, 3)) as pilot:
+    async with WidgetApp(pane).run_test(size=(58, 3)) as pilot:
         await pilot.pause()
         curve = re.findall(CURVE, widget_text(pane))
 
@@ -194,15 +205,15 @@ async def test_a_change_is_visible_in_a_graph_of_one_line(tmp_path: Path, factor
     assert curve[-1] != curve[1]
 
 
-async def test_the_scale_of_a_tall_graph_is_not_below_the_mean(tmp_path: Path) -> None:
+async def test_spare_lines_have_a_large_graph_whose_scale_reaches_its_peak(tmp_path: Path) -> None:
     state = state_with_targets("a")
     for second in range(1, 31):
         count(state, "a", "page-faults", 2710 if second == 20 else 10, second)
     pane = PerfStatPane(Run(tmp_path, state=state).app.shown)
-    async with WidgetApp(pane).run_test(size=(60, 5)) as pilot:
+    async with WidgetApp(pane).run_test(size=(60, 7)) as pilot:
         await pilot.pause()
 
-        assert re.search(r"page-faults +100/s.*\n.*graph: 0 to 100/s", widget_text(pane))
+        assert re.search(r"page-faults +100 .*\n.*page-faults ┈+ [345] k/s", widget_text(pane))
 
 
 async def test_a_finished_command_has_totals(tmp_path: Path) -> None:
@@ -212,7 +223,13 @@ async def test_a_finished_command_has_totals(tmp_path: Path) -> None:
     state.apply(CommandExit(START + 3, START, 0, 1.4, 0.1, 2, disk_written_bytes=21_000_000))
     state.apply(TargetsChanged(START + 3, ()))
 
-    assert (await rows(state, tmp_path))[:2] == ["task-clock 1.5 s", "pages dirtied 21 MB"]
+    assert (await rows(state, tmp_path))[:5] == [
+        "per s total",
+        "task-clock 500 ms 1.50 s",
+        "user time 467 ms 1.40 s",
+        "system time 33 ms 100 ms",
+        "pages dirtied 7 MB 21 MB",
+    ]
 
 
 async def test_the_totals_include_counts_that_arrive_after_the_exit(tmp_path: Path) -> None:
@@ -226,7 +243,7 @@ async def test_the_totals_include_counts_that_arrive_after_the_exit(tmp_path: Pa
         await run.text()
         count(state, "a", "page-faults", 23, second=2)
 
-        assert re.search(r"page-faults +123", await run.text())
+        assert re.search(r"page-faults +65 +123 ", await run.text())
 
 
 def test_a_command_has_no_totals_while_a_target_still_runs(tmp_path: Path) -> None:
@@ -251,10 +268,72 @@ async def test_a_click_on_a_title_does_not_sort_the_counters(tmp_path: Path) -> 
     count(state, "a", "cycles", 400)
     count(state, "b", "cycles", 600)
     pane = PerfStatPane(Run(tmp_path, state=state).app.shown)
-    pane.fills_screen = True
+    pane.set_fills_screen(True)
     async with WidgetApp(pane).run_test() as pilot:
         await pilot.pause()
 
-        await pilot.click(offset=position_of(pilot.app, "all"))
+        await pilot.click(offset=position_of(pilot.app, "per s"))
 
         assert pane.sort_key is None
+
+
+def serve(state: RunState, operations: int, second: int) -> None:
+    stats = StressStats(START + second, 1.0, operations, 0, 0, 0, 0.001, 0.002, 0.003, 8, 0, 0)
+    state.apply(stats)
+
+
+async def test_a_count_per_operation_covers_only_the_time_in_which_operations_were_counted(
+    tmp_path: Path,
+) -> None:
+    state = state_with_targets("a")
+    for second in range(1, 11):
+        is_counted = second in (2, 3, 8)
+        count(state, "a", "page-faults", 300 if is_counted else 900, second)
+        if is_counted:
+            serve(state, 100, second)
+
+    assert await rows(state, tmp_path) == ["per s per op", "page-faults 720 3.0"]
+
+
+async def test_there_is_no_count_per_operation_without_operations(tmp_path: Path) -> None:
+    state = state_with_targets("a")
+    count(state, "a", "page-faults", 300)
+    serve(state, 0, second=1)
+
+    assert await rows(state, tmp_path) == ["per s per op", "page-faults 300"]
+
+
+async def test_memory_is_not_shown_as_a_rate(tmp_path: Path) -> None:
+    state = state_with_targets("a")
+    state.apply(ProcessUsage(START + 1, "a", 1, 0.0, 64_000_000, 1, "running"))
+
+    assert "memory 64 MB now" in await rows(state, tmp_path)
+
+
+async def test_a_long_name_is_shown_whole(tmp_path: Path) -> None:
+    state = state_with_targets("a")
+    count(state, "a", "L1-dcache-load-misses:u", 300)
+
+    assert (await rows(state, tmp_path))[1] == "L1-dcache-load-misses:u 300 300"
+
+
+async def test_a_counter_has_a_row_from_the_time_that_it_first_counts(tmp_path: Path) -> None:
+    state = state_with_targets("a")
+    run = Run(tmp_path, state=state)
+    shown = []
+    async with run.app.run_test(size=(120, 40)) as run.pilot:
+        for second, migrations in (1, 0), (2, 5), (60, 0):
+            count(state, "a", "page-faults", 100, second)
+            count(state, "a", "cpu-migrations", migrations, second)
+            shown.append("cpu-migrations" in await run.text())
+
+    assert shown == [False, True, True]
+
+
+async def test_an_idle_program_keeps_its_row_of_cpu_time(tmp_path: Path) -> None:
+    state = state_with_targets("a")
+    count(state, "a", "task-clock", 0)
+    state.apply(ProcessUsage(START + 1, "a", 1, 0.0, 64_000_000, 1, "sleeping"))
+    run = Run(tmp_path, state=state)
+    async with run.app.run_test(size=(80, 24)) as run.pilot:
+        assert re.search(r"task-clock +0 ", await run.text())

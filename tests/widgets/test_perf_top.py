@@ -19,9 +19,11 @@ from kvtop.model.events import (
     StackSample,
 )
 from kvtop.widgets.perf_top import Mode, PerfTopPane
+from tests.analysis.functions.test_trends import TERM_AT
 from tests.app.run import Run
 from tests.diagnosis.scenario import PID, SCOPE, SECONDS, Scenario, cpu_bound
 from tests.diagnosis.stacks import app, package, stdlib
+from tests.factories.run import START, change, filled
 from tests.factories.stacks import stack
 from tests.widgets.app import WidgetApp
 from tests.widgets.render import style_of, widget_text
@@ -62,6 +64,24 @@ async def test_barely_enough_samples_do_not_switch_back_to_counts(tmp_path: Path
             pane.update_data()
 
             assert pane.row(pane.shown[0])["self"].text == "100%"
+
+
+@pytest.mark.parametrize(("functions", "is_full"), [(2, True), (20, False)])
+async def test_a_flat_profile_has_short_bars(tmp_path: Path, functions: int, is_full: bool) -> None:
+    scenario = with_samples(**{f"work{number}": 20 for number in range(functions)})
+    async with shown(scenario, tmp_path) as pane:
+        assert ("██████" in widget_text(pane)) is is_full
+        assert "██" in widget_text(pane)
+
+
+async def test_a_function_that_became_hot_is_marked_as_rising(tmp_path: Path) -> None:
+    state = filled(60)
+    change(state, START + 50, 5, TERM_AT, per_second=400)
+    pane = PerfTopPane(Run(tmp_path, state=state).app.shown)
+    async with WidgetApp(pane).run_test() as pilot:
+        await pilot.pause()
+
+        assert re.findall(r"(\S+) ▲", widget_text(pane)) == ["Log.term_at"]
 
 
 async def test_functions_can_be_sorted_by_name(tmp_path: Path) -> None:
@@ -144,7 +164,7 @@ async def test_the_columns_do_not_depend_on_the_names(tmp_path: Path, name: str)
 
 @pytest.mark.parametrize(
     ("width", "place"),
-    [(80, "gunicorn/workers/sync.py:9"), (68, "gunicorn/…/sync.py:9"), (60, " sync.py:9")],
+    [(80, "gunicorn/workers/sync.py:9"), (74, "gunicorn/…/sync.py:9"), (60, " sync.py:9")],
 )
 async def test_a_long_location_keeps_its_package_if_that_fits(
     tmp_path: Path, width: int, place: str

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from kvtop.analysis.functions.source_locations import SourceLocator
 from kvtop.analysis.functions.tables import CpuFunctions, cpu_functions, wait_functions
-from kvtop.analysis.profiles import profile_of
+from kvtop.analysis.profiles import profile_of, without_clients
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_time.rows import BreakdownRow
 from kvtop.analysis.wall_time.slices import Slice
@@ -40,9 +40,9 @@ class FunctionTables:
         self._by_scope = BoundedDict[Scope, _ScopeTables](MAX_CACHED_SCOPES)
 
     def cpu(self, scope: Scope, label: str | None = None) -> CpuFunctions:
-        """Return the application's functions by CPU time, for one target or for all."""
+        """Return the application's functions by CPU time, for one target or all but clients."""
         state, tables = self._state, self._tables_of(scope)
-        samples = scope.filter(state.sampled_until, label)
+        samples = without_clients(state, scope.filter(state.sampled_until, label))
         revision = state.sample_revision, state.sources.revision, samples.start
         if revision != tables.cpu_revision:
             tables.cpu_revision, tables.cpu = revision, {}

@@ -8,6 +8,7 @@ from typing import Any
 
 from typing_extensions import override
 
+from kvtop.analysis.cluster.node_figures import shows_figures
 from kvtop.app.dashboard_layout import Slot
 from kvtop.app.screens.dashboard import DashboardPane, DashboardScreen
 from kvtop.model.events import Health
@@ -43,6 +44,10 @@ class ClusterScreen(DashboardScreen):
         self.diagnosis = DiagnosisPane(viewer, self.nodes)
         self.latency, self.read_latency = ClusterLatencyChart(viewer), ReadLatencyChart(viewer)
         self._shown_nodes: object = None
+
+    @override
+    def _has_wide_targets(self) -> bool:
+        return shows_figures(self.state)
 
     @override
     def start_watching(self, refresh: Callable[[], None]) -> None:

@@ -13,7 +13,7 @@ from kvtop.analysis.cluster.node_metrics import current_metrics
 from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.analysis.functions.source_locations import SourceLocator
 from kvtop.analysis.functions.tables import listed_symbols, located_rows
-from kvtop.analysis.profiles import Measure, profile_of
+from kvtop.analysis.profiles import Measure, profile_of, without_clients
 from kvtop.analysis.rates import cpu_cores
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import traffic_in
@@ -157,7 +157,8 @@ def _profile(session: Session, scope: Scope) -> ProfileSummary:
     seconds = _sampled_seconds(session, scope)
     cpu = session.cpu_functions(scope)
     functions = _top(cpu.functions)
-    symbols = _top(listed_symbols(state.table, native.counts))
+    of_targets = profile_of(state, without_clients(state, selection), Measure.NATIVE)
+    symbols = _top(listed_symbols(state.table, of_targets.counts))
     return ProfileSummary(
         window=min(scope.window, seconds),
         seconds=seconds,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.analysis.stacks.outer_frames import OuterFunctions
+from kvtop.analysis.stacks.outer_frames import OuterFunctions, with_kernel_as_one_frame
 from kvtop.model.profile.stacks import StackTable
 from tests.diagnosis.stacks import app, package
 from tests.factories.stacks import STACKS, Stacks, stack, stack_counts, symbols_of
@@ -107,3 +107,55 @@ def test_the_handler_that_a_framework_calls_stays() -> None:
     [inner] = OuterFunctions(table, rows=2).hide_in({"": counts})[""]
 
     assert list(symbols_of(table, inner)) == ["items", "etag", "digest"]
+
+
+def in_rows(rows: int, *frames, kept=frozenset()) -> list[str]:
+    """Return the functions of one stack that a pane of this height shows."""
+    table = StackTable()
+    counts = {table.stack_id(list(map(table.intern, frames))): 9}
+    [inner] = OuterFunctions(table, rows).hide_in({"": counts}, kept)[""]
+    return list(symbols_of(table, inner))
+
+
+def middleware(name: str):
+    return package(name, "django/core/handlers.py")
+
+
+def test_middleware_goes_before_the_users_functions_even_below_them() -> None:
+    frames = app("wsgi"), middleware("inner"), app("auth"), middleware("call"), app("view")
+
+    assert in_rows(4, *frames, app("price")) == ["wsgi", "auth", "view", "price"]
+
+
+def test_middleware_stays_if_the_users_functions_fit() -> None:
+    assert in_rows(3, app("wsgi"), middleware("inner"), app("view")) == ["wsgi", "inner", "view"]
+
+
+def test_a_tall_tower_of_a_library_does_not_displace_the_users_functions() -> None:
+    library = [package(f"step{depth}", "sqlalchemy/orm.py") for depth in range(9)]
+
+    assert in_rows(4, app("serve"), app("load"), *library)[:2] == ["serve", "load"]
+
+
+def test_a_function_that_is_hot_in_perf_top_stays() -> None:
+    frames = app("wrap"), app("serve"), app("parse"), app("token")
+
+    assert in_rows(2, *frames) == ["parse", "token"]
+    assert in_rows(2, *frames, kept={frames[0]}) == ["wrap", "parse", "token"]
+
+
+def test_the_kernel_becomes_one_frame_and_keeps_its_hot_functions() -> None:
+    table = StackTable()
+    send, spin = (stack(table, "send", "k:write", leaf) for leaf in ("k:copy", "k:spin"))
+    groups = {"": {send: 5, spin: 3, stack(table, "parse"): 2}}
+
+    def merged(*kept):
+        counts = with_kernel_as_one_frame(table, groups, set(kept))[""]
+        return {" ".join(symbols_of(table, one)): weight for one, weight in counts.items()}
+
+    assert merged() == {"send [kernel]": 8, "parse": 2}
+    assert merged(table.resolved(spin)[-1]) == {
+        "send [kernel]": 5,
+        "send [kernel] spin": 3,
+        "parse": 2,
+    }

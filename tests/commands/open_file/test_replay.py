@@ -32,7 +32,7 @@ from tests.factories.run import START, make_state, play, targets
 from tests.factories.session import config
 from tests.widgets import golden
 from tests.widgets.conftest import _utc as _utc
-from tests.widgets.render import screen_text
+from tests.widgets.render import screen_text, widget_text
 
 pytestmark = pytest.mark.live
 
@@ -130,10 +130,11 @@ async def test_the_whole_run_has_the_headline_of_the_report(case: str, tmp_path:
     app = await opened(file, tmp_path, start=inf)
     async with app.run_test(size=SIZE) as pilot:
         text = await shown(pilot)
+        diagnosis = widget_text(app.shown.dashboard.diagnosis)
 
     headline = app.shown.dashboard.diagnosis.findings[0].headline
-    assert headline in " ".join(text.replace("│", " ").split())
-    assert headline in report.read_text().replace("\\", "")
+    assert headline in " ".join(diagnosis.replace("│", " ").split())
+    assert headline in report.read_text().replace("\\", "").replace("`", "")
     assert "whole run" in text.splitlines()[0]
 
 

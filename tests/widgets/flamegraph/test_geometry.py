@@ -13,7 +13,7 @@ from kvtop.model.profile.stacks import StackTable
 from kvtop.widgets.dialogs import compile_pattern
 from kvtop.widgets.flamegraph.widget import Flamegraph
 from tests.widgets.app import WidgetApp
-from tests.widgets.render import widget_text
+from tests.widgets.render import position_of, widget_text
 
 TERMINAL_WIDTH = 103
 """That leaves 100 cells for the boxes."""
@@ -92,64 +92,55 @@ async def test_the_selection_can_climb_a_thin_tower() -> None:
         assert graph.selected_function is not None and graph.selected_function.symbol == "third"
 
 
-def listed_stack(graph: Flamegraph) -> list[str]:
-    """Return the selected stack's shares and names, column by column."""
-    lines = widget_text(graph).splitlines()
-    entries = [entry for line in lines for entry in re.finditer(r"[\d.]+% (\w+)", line)]
-    return [entry[0] for entry in sorted(entries, key=lambda entry: entry.start(1))]
+def footer(graph: Flamegraph) -> str:
+    """Return the line that describes the selected frame, or else the heaviest stack."""
+    return " ".join(widget_text(graph).splitlines()[-2].strip("│ ").split())
 
 
 async def test_the_heaviest_stack_is_listed() -> None:
     stacks = {("main", "alpha"): 30, ("main", "beta", "hash"): 50, ("main", "beta"): 20}
 
     async with showing(stacks) as (graph, _):
-        assert listed_stack(graph) == ["100.0% main", "70.0% beta", "50.0% hash"]
+        assert footer(graph) == "50.0% main › beta › hash"
 
 
 async def test_the_heaviest_stack_ends_where_the_time_is() -> None:
     stacks = {("main", "hash"): 96, ("main", "hash", "interrupt"): 4}
 
     async with showing(stacks) as (graph, _):
-        assert listed_stack(graph) == ["100.0% main", "100.0% hash"]
+        assert footer(graph) == "100.0% main › hash"
 
 
-async def test_the_stack_leaves_the_whole_width_to_a_low_graph() -> None:
-    async with showing({("main", "alpha"): 30}) as (graph, _):
+async def test_a_long_heaviest_stack_loses_its_outer_frames() -> None:
+    async with showing({tuple(f"level{depth}" for depth in range(15)): 30}) as (graph, _):
+        assert re.fullmatch(r"100.0% … › level\d .* › level14", footer(graph))
+
+
+@pytest.mark.parametrize("depth", [2, 30])
+async def test_the_graph_has_the_whole_width(depth: int) -> None:
+    async with showing({("main",) * depth: 30}) as (graph, _):
         assert graph.state.layout.rows[0][0].x1 == graph.inner_width
 
 
-@pytest.mark.parametrize(("letters", "cells"), [(14, 22), (20, 28), (200, 39)])
-async def test_beside_a_high_graph_the_stack_takes_what_its_names_need(
-    letters: int, cells: int
-) -> None:
-    async with showing({("x" * letters,) * 30: 30}) as (graph, _):
-        assert graph.state.layout.rows[0][0].x1 == graph.inner_width - cells
+async def test_a_click_on_a_name_beside_a_box_zooms_to_it() -> None:
+    async with showing(THIN_TOWER) as (graph, pilot):
+        await pilot.click(offset=position_of(pilot.app, "second"))
 
-
-async def test_a_click_on_a_name_below_the_graph_zooms_to_it() -> None:
-    async with showing({("main", "alpha"): 30, ("main", "beta"): 70}) as (graph, pilot):
-        lines = widget_text(graph).splitlines()
-        [y] = (y for y, line in enumerate(lines) if "70.0% beta" in line)
-
-        await pilot.click(graph, offset=(lines[y].index("beta"), y))
-
-        assert graph.state.tree.frame_at(graph.state.zoom).symbol == "beta"
+        assert graph.state.tree.frame_at(graph.state.zoom).symbol == "second"
 
 
 async def test_a_thin_tower_can_be_read_without_a_zoom() -> None:
-    async with showing(THIN_TOWER) as (graph, pilot):
-        await pilot.press("j", "h")
-
-        assert listed_stack(graph) == ["4.0% thin_tower", "4.0% second", "4.0% third"]
+    async with showing(THIN_TOWER) as (graph, _):
+        assert re.search(r"▊second .*\n.*▊third ", widget_text(graph))
 
 
-async def test_the_arrow_keys_skip_the_gray_box() -> None:
+async def test_the_arrow_keys_skip_the_frames_that_are_too_narrow() -> None:
     narrow = {(f"tiny{number}",): 1 for number in range(26)}
 
     async with showing({("wide",): 970, ("small", "hash"): 4, **narrow}) as (graph, pilot):
         await pilot.press("j", "l")
 
-        assert listed_stack(graph) == ["97.0% wide"]
+        assert footer(graph).startswith("wide total 97.0%")
 
 
 @pytest.mark.parametrize("key", ["down", "pagedown", "end"])
@@ -203,7 +194,7 @@ async def test_the_selection_returns_with_the_zoom() -> None:
 
         graph.zoom_out()
 
-        assert listed_stack(graph) == ["60.0% alpha"]
+        assert footer(graph).startswith("alpha total 60.0%")
 
 
 async def test_a_name_can_be_searched_as_its_label_shows_it() -> None:

@@ -142,7 +142,7 @@ async def test_the_graph_follows_a_new_window_at_once(tmp_path: Path) -> None:
 
         graph.refresh_data()
 
-        assert graph.state.tree.total[ROOT] == shown_profile(run.app.shown).total
+        assert graph.state.tree.total[ROOT] == shown_profile(run.app.shown, with_clients=True).total
 
 
 async def test_a_young_window_is_followed_on_each_tick(tmp_path: Path) -> None:

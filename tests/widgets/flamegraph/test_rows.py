@@ -25,6 +25,7 @@ def row(*edges: tuple[int, int], width: int = 12, style: FrameStyle = FILLED) ->
         width,
         lambda _: style,
         lambda node, cells: shorten(f"name{node}", cells),
+        lambda _: Style(),
         BACKGROUND,
         marks={},
     )
@@ -40,6 +41,14 @@ def test_a_narrow_frame_uses_all_its_cells_for_the_label() -> None:
 
 def test_a_frame_has_no_label_rather_than_three_letters_of_it() -> None:
     assert row((0, 5), (5, 6), width=6).text == "    ▊▊"
+
+
+def test_a_name_that_does_not_fit_stands_beside_its_box() -> None:
+    assert row((0, 3)).text == "  ▊name0    "
+
+
+def test_a_name_beside_a_box_never_covers_the_next_box() -> None:
+    assert row((0, 3), (8, 12)).text == "  ▊        ▊"
 
 
 def test_neighbors_of_the_same_color_are_separated_by_the_background() -> None:

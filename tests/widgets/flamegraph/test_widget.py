@@ -178,8 +178,8 @@ async def test_inverting_puts_the_root_at_the_bottom() -> None:
         harness.graph.action_invert()
         await pilot.pause()
         lines = widget_text(harness.graph).splitlines()
-        assert "all · 100" in lines[-6]
-        assert "alpha" in lines[-8]
+        assert "all · 100" in lines[-4]
+        assert "alpha" in lines[-6]
         await pilot.press("up", "up")
         assert harness.selected == "alpha"
 
@@ -270,27 +270,6 @@ async def test_a_click_in_a_scrolled_graph_zooms_to_the_frame_under_the_pointer(
         await pilot.click(offset=position_of(harness.app, "level50"))
 
         assert harness.zoomed == "level50"
-
-
-async def test_a_click_to_the_right_of_the_stacks_title_does_nothing() -> None:
-    async with showing_small_profile() as (harness, pilot):
-        x, y = position_of(harness.app, "heaviest stack")
-
-        await pilot.click(offset=(x + 20, y))
-
-        assert harness.selected == "all"
-
-
-async def test_the_stack_highlights_only_the_selected_frame() -> None:
-    async with showing_small_profile() as (harness, pilot):
-        await pilot.press("down", "down")
-
-        highlighted = []
-        for name in "main", "alpha", "leaf":
-            x, y = position_of(harness.app, f"% {name}")
-            if harness.app.screen.get_style_at(x + len("% "), y).bold:
-                highlighted.append(name)
-        assert highlighted == ["alpha"]
 
 
 def brightness_of(harness: Harness, name: str) -> float:

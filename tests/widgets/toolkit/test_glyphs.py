@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.widgets.toolkit.glyphs import BrailleCanvas, bar, sparkline, stacked_bar
+from kvtop.widgets.toolkit.glyphs import BrailleCanvas, block_bar, sparkline, stacked_bar
 
 
 def text_of(canvas: BrailleCanvas) -> list[str]:
-    return ["".join(text for text, _ in row) for row in canvas.rows()]
+    return ["".join(text for text, _ in row) for row in canvas.rows({})]
 
 
 @pytest.mark.parametrize(
-    ("share", "expected"), [(0.0, "────"), (0.001, "╸───"), (0.5, "━━──"), (1.0, "━━━━")]
+    ("share", "expected"), [(0.0, "    "), (0.001, "▏   "), (0.625, "██▌ "), (1.0, "████")]
 )
 def test_a_bar_is_as_long_as_its_share(share: float, expected: str) -> None:
-    assert "".join(text for text, _ in bar(share, 4, "app")) == expected
+    assert block_bar(share, 4) == expected
 
 
 def test_a_stacked_bar_fills_its_width_despite_rounding() -> None:
