@@ -18,17 +18,21 @@ Noise and bursts widen the earlier range, so they do not count as a change when 
 between two changes is a *phase*. If the run returns to an earlier phase after a burst, after a
 stall or as part of a cycle, the changes in between are discarded.
 
+A profile needs many samples, so `ProfileChangeTracker` restarts its window for fewer reasons.
+
 `last_change` does not affect the window. It finds a steady period before a fault, which the
 diagnosis uses as a baseline.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from itertools import pairwise, takewhile
 from math import ceil, floor, inf
 from statistics import fmean
-from typing import NamedTuple
+from typing import ClassVar, NamedTuple
+
+from typing_extensions import override
 
 from kvtop.analysis import time_series
 from kvtop.analysis.functions.trends import self_samples
@@ -104,6 +108,8 @@ _CAUSES = {
 }
 """The kinds of marker that count as faults, each with the text that follows "since" in the
 dashboard's header."""
+_INJECTED = _CAUSES.keys() - {MarkerKind.ELECTION, MarkerKind.EXIT}
+"""The kinds of fault that somebody causes on purpose."""
 
 
 class TrackedMetric(NamedTuple):
@@ -144,16 +150,16 @@ _Reading = tuple[float, float]
 """One measurement of a metric, as (end time of the measured interval, value)."""
 
 
-def last_fault(state: RunState) -> WindowStart | None:
+def last_fault(state: RunState, kinds: Container[MarkerKind] = _CAUSES) -> WindowStart | None:
     """Return the time and cause of a cluster's last fault, election or load change.
 
     If there was none, return the time at which the load began. If kvtop did not start the cluster,
-    the load is assumed to begin with the run.
+    the load is assumed to begin with the run. Only the markers of ``kinds`` count.
     """
     if not state.cluster.nodes:
         return None
     began_at = state.throughput.began_at if state.info.starts_cluster else state.info.started
-    markers = [marker for marker in state.markers.items if marker.kind in _CAUSES]
+    markers = [marker for marker in state.markers.items if marker.kind in kinds]
     # Skip the first election. Every run has a marker for its first leader, however long ago that
     # leader was elected.
     first_election = next(
@@ -231,6 +237,8 @@ class ChangeTracker:
     Calls are cheap unless a metric has a new reading.
     """
 
+    _FAULTS: ClassVar[Container[MarkerKind]] = _CAUSES
+
     def __init__(self, state: RunState) -> None:
         self._state = state
         self._worker_blocked_at = -inf
@@ -241,8 +249,12 @@ class ChangeTracker:
         self._origin = fault or WindowStart(self._state.info.started)
         self._changes: list[WindowStart] = []
         """The changes detected since the last fault or the start of the run, oldest first."""
-        self._readings = _Readings(self._state)
+        self._readings = _Readings(self._state, self._watched_metrics)
         self._compared_until = self._origin.time
+
+    def _watched_metrics(self, start: float) -> Iterator[tuple[TrackedMetric, Points]]:
+        """Yield the metrics that are checked besides the shares of the profile."""
+        return _metrics(self._state, start)
 
     def latest(self) -> WindowStart | None:
         """Return the last change in behavior, or None if there was none.
@@ -252,7 +264,7 @@ class ChangeTracker:
         state, now = self._state, self._state.newest
         if state.ended is not None and not state.info.has_cluster:
             return None
-        fault = last_fault(state)
+        fault = last_fault(state, self._FAULTS)
         if fault is not None and fault.cause:
             in_effect_at = fault.time + _SECONDS_TO_TAKE_EFFECT
             fault = WindowStart(in_effect_at, fault.cause, _SHORTEST_WINDOW_SECONDS)
@@ -362,6 +374,23 @@ class ChangeTracker:
             yield metric, [reading for reading in readings if first < reading[0] <= end]
 
 
+class ProfileChangeTracker(ChangeTracker):
+    """Detects only what makes earlier samples misleading: an injected fault, or a changed profile.
+
+    A new level of latency or throughput, or an election, leaves the same functions hot.
+    """
+
+    _FAULTS = _INJECTED
+
+    @override
+    def _watched_metrics(self, start: float) -> Iterator[tuple[TrackedMetric, Points]]:
+        return iter(())
+
+    @override
+    def _look_for_blocked_worker(self) -> None:
+        """Do nothing, because a blocked worker has no CPU samples."""
+
+
 def _delivered_until(state: RunState) -> float:
     """Return the time up to which perf's samples have arrived, or now if there are none."""
     if state.perf.last_time is None:
@@ -382,8 +411,11 @@ def _values(readings: Sequence[_Reading]) -> list[float]:
 class _Readings:
     """A cache of the recent readings of all metrics, because summing many processes is slow."""
 
-    def __init__(self, state: RunState) -> None:
+    def __init__(
+        self, state: RunState, read: Callable[[float], Iterator[tuple[TrackedMetric, Points]]]
+    ) -> None:
         self._state = state
+        self._read = read
         self._metrics: dict[TrackedMetric, list[_Reading]] = {}
         self._shares: list[tuple[float, dict[object, float]]] = []
         """For each second with enough samples, its end time and the CPU share of each function or
@@ -396,7 +428,7 @@ class _Readings:
         has_new = self._add_shares(oldest)
         since = max(oldest, self._read_until - time_series.MAX_AGE_SECONDS)
         self._read_until = now
-        for metric, points in _metrics(self._state, since):
+        for metric, points in self._read(since):
             readings = [reading for reading in self.of(metric) if reading[0] > oldest]
             for time, value in points:
                 is_new = not readings or time - readings[-1][0] >= _MIN_SECONDS_BETWEEN_READINGS

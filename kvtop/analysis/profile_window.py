@@ -1,9 +1,12 @@
-"""Decides which time range the profile panes cover just after a change in behavior.
+"""Decides which time range perf top, the flamegraph, the source view and saved files cover.
 
-The time window restarts when the run's behavior changes (see `kvtop.analysis.changes`). For a few
-seconds it then holds too few samples for a profile. So perf top, the flamegraph and the source view
-extend it to before the change, until they have about `ENOUGH_SAMPLES`, and tell the user. The
-diagnosis never does this, because it would blame what the program did before the change.
+The time window restarts whenever the run's behavior changes (see `kvtop.analysis.changes`). A
+profile needs many samples, so it differs in two ways, and then tells the user what it covers:
+
+1. It restarts only at an injected fault, or when the profile itself changes.
+2. In the first seconds after that, it reaches back until it has about `ENOUGH_SAMPLES`.
+
+The diagnosis does neither, because it would blame what the program did before the change.
 """
 
 from __future__ import annotations
@@ -12,7 +15,8 @@ from functools import lru_cache
 
 from msgspec.structs import replace
 
-from kvtop.analysis.profiles import profile_of
+from kvtop.analysis.changes import SETTLE_SECONDS, ProfileChangeTracker
+from kvtop.analysis.profiles import profile_of, without_clients
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.profile.scope import Scope, TimeRange, WindowStart
 from kvtop.model.state.run_state import RunState
@@ -27,22 +31,45 @@ match the diagnosis. A smaller gain is not worth that.
 
 
 def profile_scope(state: RunState, scope: Scope, label: str | None) -> Scope:
-    """Return the time scope for a CPU profile, extended back if it has too few samples.
+    """Return the time scope for a CPU profile.
 
     Only a time window that has restarted at a change in the program's behavior is extended, and
     never to more than ``scope.window``. ``label`` selects one process, or all if None.
     """
     if not scope.starts_at_change(state.sampled_until):
         return scope
-    return _reaching_back(state, scope, label, state.sampled_until, state.sample_revision)
+    return _extended(state, scope, label, state.sampled_until, state.sample_revision)
 
 
 @lru_cache(maxsize=2)
-def _reaching_back(
+def _extended(
     state: RunState, scope: Scope, label: str | None, newest: float, revision: object
 ) -> Scope:
     """Compute `profile_scope` with caching. ``revision`` is only part of the cache key."""
-    since_change = scope.filter(newest, label)
+    scope = _since_profile_changed(state, scope)
+    return reaching_back(state, scope, label) if scope.starts_at_change(newest) else scope
+
+
+@lru_cache(maxsize=2)
+def _tracker_of(state: RunState) -> ProfileChangeTracker:
+    return ProfileChangeTracker(state)
+
+
+def _since_profile_changed(state: RunState, scope: Scope) -> Scope:
+    assert scope.since is not None
+    change = _tracker_of(state).latest()
+    if change is not None and change.time >= scope.since.time - SETTLE_SECONDS:
+        return scope  # It is the same change, so all panes keep one window.
+    longer = replace(scope, since=change, range=None)
+    if scope.range is None:
+        return longer
+    start, _ = longer.span(state.info.started, scope.range.last)
+    return longer.limited_to(TimeRange(start, scope.range.end))
+
+
+def reaching_back(state: RunState, scope: Scope, label: str | None) -> Scope:
+    """Extend a restarted window to before its change, if that adds many of the missing samples."""
+    since_change = without_clients(state, scope.filter(state.sampled_until, label))
     assert since_change.start is not None and since_change.end is not None
     worthwhile_samples = _MIN_GAIN * profile_of(state, since_change).total
     if worthwhile_samples > ENOUGH_SAMPLES:
