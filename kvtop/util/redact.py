@@ -180,6 +180,8 @@ def token_spans(raw: str) -> Iterator[Span]:
     """Yield the positions of secrets in URLs, of well-known tokens, and of learned secrets."""
     if "://" in raw:
         yield from _url_tokens(raw)
+        if truncated := _TRUNCATED_URL.search(raw):
+            yield truncated.span(1)
     yield from _url_credentials(raw)
     yield from _occurrences(_distinctive, raw, len(raw))
     for match in _TOKEN.finditer(raw):
@@ -504,6 +506,9 @@ _SCHEMES_WITH_PLAIN_USER = ("postgres", "postgresql", "mysql", "ssh", "sftp")
 token."""
 _AUTHORITY = re.compile(r"[^/?#]*+")
 _AFTER_HOST = re.compile(r"""://[^/?#\s]*+([^\s"'`]*+)""")
+_TRUNCATED_URL = re.compile(r"://[\w.-]*+:(?!\d++\Z|[A-Z_]++\Z|port\Z)([^\W_][\w!%+~-]*+)\Z")
+"""Matches the password of a URL that ends before its @, as in a thread's name of 15 bytes. A port
+or a placeholder such as PORT is no password."""
 _SEGMENT_OF_URL = re.compile(r"[\w%~+-]++")
 _LETTERS_AND_DIGITS = re.compile(r"(?=.*[A-Za-z])(?=.*\d)[A-Za-z0-9]{10,200}")
 
@@ -586,6 +591,12 @@ _SQL_TOKEN = re.compile(
     """,
     re.VERBOSE | re.DOTALL,
 )
+_SQL_SETTING = re.compile(
+    r"\s*+set\s++(?:(?:local|session)\s++)?(?P<name>[\w.]++)\s*+(?:=|to\s)\s*+", re.IGNORECASE
+)
+_SQL_BEFORE_VALUE = re.compile(
+    r"""(?<!\w)(?:(?P<name>\w++)"?\s*+=|password\s|identified\s++by\s)\s*+\Z""", re.IGNORECASE
+)
 _COMMENT_MARK = re.compile(r"/\*|\*/")
 _ESCAPED_QUOTE = re.compile(r"(?<!\\)(?>\\\\)*+\\'")
 _SQL_STATEMENT = re.compile(
@@ -624,7 +635,7 @@ def sql_without_literals(query: str) -> str:
 
 def _replace_sql_token(query: str, token: re.Match[str]) -> tuple[str, int]:
     if token["name"] or token["quoted_name"]:
-        return token[0], token.end()
+        return SQL_PLACEHOLDER if _is_secret_word(query, token) else token[0], token.end()
     if token["line_comment"]:
         return " ", token.end()
     if token["block_comment"]:
@@ -636,6 +647,21 @@ def _replace_sql_token(query: str, token: re.Match[str]) -> tuple[str, int]:
         # Whether \' ends the string depends on standard_conforming_strings, which is unknown here.
         return SQL_PLACEHOLDER, len(query)
     return SQL_PLACEHOLDER, token.end()
+
+
+def _is_secret_word(query: str, token: re.Match[str]) -> bool:
+    """Return whether a word is a secret that lacks the single quotes of a literal.
+
+    SET takes bare words as values, and people put passwords in double quotes by mistake.
+    """
+    start = token.start()
+    if token["name"]:
+        lead = _SQL_SETTING.fullmatch(query, 0, start) if start < _MAX_NAME_LENGTH else None
+    elif query.startswith(".", token.end()):  # a table's name
+        return False
+    else:
+        lead = _SQL_BEFORE_VALUE.search(query, max(0, start - _MAX_NAME_LENGTH), start)
+    return lead is not None and (lead["name"] is None or names_secret(lead["name"]))
 
 
 def _block_comment_end(query: str, position: int) -> int:

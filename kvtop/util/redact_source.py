@@ -65,7 +65,7 @@ _TERM = re.compile(
 """Matches technical terms such as sha256, utf8, 100ms and 10.0.0.1."""
 _MIN_PASSWORD_LENGTH = 6
 _FILE_EXTENSION = re.compile(r"\.[a-z]")
-_UNQUOTED_VALUE = re.compile(r"(?<![\w.-])([\w.-]++)[ ]?[=:][ ]?([^\W_]++)(?![\w(.\[])")
+_UNQUOTED_VALUE = re.compile(r"(?<![\w.-])([\w.-]++)[ ]?(?:[=:]=?)[ ]?([^\W_]++)(?![\w(.\[])")
 
 
 class SourceRedactor:
@@ -165,7 +165,10 @@ def _passwords(content: str) -> Iterator[Span]:
 def _unquoted_passwords(line: str) -> Iterator[Span]:
     """Find ``password: hunter2`` in templates, and in strings of a kind that the lexer misses."""
     for match in _UNQUOTED_VALUE.finditer(line):
-        if _may_be_password(match[2]) and redact.names_secret(match[1]):
+        name, value = match.groups()
+        # A shorter number is more often a count, as in max_token = 4096.
+        is_code = value.isdigit() and len(value) >= _MIN_PASSWORD_LENGTH
+        if (is_code or _may_be_password(value)) and redact.names_secret(name):
             yield match.span(2)
 
 

@@ -322,3 +322,42 @@ def test_switch_turns_everything_off(monkeypatch: pytest.MonkeyPatch) -> None:
     assert redact.arguments(argv) == argv
     assert redact.text(argv[1], known_secrets=[SECRET]) == argv[1]
     assert redact.sql("select 1") == "select 1"
+
+
+@pytest.mark.parametrize(
+    "template",
+    [
+        "SET app.jwt = {}",
+        "set local app.api_key to {}",
+        'ALTER USER anna PASSWORD "{}"',
+        'CREATE USER anna IDENTIFIED BY "{}"',
+        'SELECT * FROM users WHERE "password"="{}"',
+    ],
+)
+def test_a_secret_in_sql_is_hidden_without_single_quotes(template: str) -> None:
+    assert redact.sql(template.format("wonderland")) == template.replace('"{}"', "{}").format("?")
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        "SET search_path = shop",
+        'SELECT "password" FROM "users" WHERE "name" = "login"',
+        'SELECT * FROM a JOIN b ON "a"."token" = "b"."token"',
+    ],
+)
+def test_names_in_sql_are_kept(query: str) -> None:
+    assert redact.sql(query) == query
+
+
+@pytest.mark.parametrize(
+    ("name", "shown"),
+    [
+        ("redis://:hunter", "redis://:***"),
+        ("amqp://bo:s3cr3", "amqp://bo:***"),
+        ("http://db:8123", "http://db:8123"),
+        ("http://db:PORT", "http://db:PORT"),
+    ],
+)
+def test_a_url_that_was_truncated_in_its_password_loses_it(name: str, shown: str) -> None:
+    assert redact.text(name) == shown

@@ -80,3 +80,9 @@ def test_secret_without_a_name_is_hidden(template: str, secret: str) -> None:
 )
 def test_ordinary_code_is_unchanged(code: str) -> None:
     assert shown(code) == source_line(code) == code
+
+
+@pytest.mark.parametrize("template", ["PASSCODE = {}", "if password == {}:", "secret := {}"])
+def test_a_number_is_hidden_if_its_name_is_that_of_a_secret(template: str) -> None:
+    assert shown(template.format(80808080)) == template.format("***")
+    assert shown(template.format(4096)) == template.format(4096)
