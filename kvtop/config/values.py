@@ -186,6 +186,8 @@ def _process(text: str) -> int | str:
 
 def user_path(text: str) -> Path:
     """Parse a path. No shell has expanded the ``~`` in a settings file, or after ``--option=``."""
+    if "\0" in text:
+        raise InvalidValue("must be a path")
     return Path(os.path.expanduser(text))  # noqa: PTH111 - Path.expanduser refuses "~draft.svg"
 
 

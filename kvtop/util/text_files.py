@@ -6,7 +6,7 @@ import io
 import json
 from errno import EFBIG, EILSEQ
 from pathlib import Path
-from typing import IO
+from typing import IO, Any
 
 MAX_SETTINGS_BYTES = 1_000_000
 """The size limit of a settings file. The largest real ones have a few kilobytes."""
@@ -31,3 +31,13 @@ def read_settings(path: Path) -> str:
         return as_text(io.BytesIO(data), data).read()
     except UnicodeDecodeError:
         raise OSError(EILSEQ, "it is not a text file") from None
+
+
+def parse_toml_text(text: str) -> dict[str, Any]:
+    """Parse TOML. Raises ValueError, whose message has the line of a syntax error."""
+    import tomllib  # The import takes 10 ms, and most users have no settings file.
+
+    try:
+        return tomllib.loads(text)
+    except RecursionError:
+        raise ValueError("its values are nested too deeply") from None

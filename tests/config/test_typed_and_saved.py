@@ -238,3 +238,17 @@ class TestAStoreInTheWorkingDirectory:
 
         assert f"there is a store in {tmp_path / directory}" in capsys.readouterr().err
         assert list(config.parent.iterdir()) == [config]
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["nodes = " + "[" * 5000, "nodes = " + "9" * 5000, r'report = "a\u0000b"'],
+    ids=["nested", "long number", "null"],
+)
+def test_absurd_settings_are_refused(text, tmp_path):
+    write_user_settings(tmp_path, text)
+
+    with pytest.raises(UsageError):
+        user_settings(tmp_path)
+    with pytest.raises(ConfigError):
+        load_config(tmp_path / "kvtop" / "config.toml")

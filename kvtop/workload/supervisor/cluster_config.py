@@ -10,13 +10,12 @@ A ``*.toml`` file has one ``[[node]]`` table per node, with ``host``, ``port`` a
 from __future__ import annotations
 
 import re
-import tomllib
 from pathlib import Path
 from typing import Any
 
 from msgspec import Struct
 
-from kvtop.util.text_files import read_settings
+from kvtop.util.text_files import parse_toml_text, read_settings
 from kvtop.workload.rpc.peers import NodeAddress
 
 MAX_NODE_ID = 9999
@@ -112,8 +111,8 @@ def parse_classic(text: str, path: Path) -> ClusterConfig:
 def read_toml(text: str, path: Path) -> dict[str, Any]:
     """Parse any TOML text. Raises ConfigError with the line of a syntax error."""
     try:
-        return tomllib.loads(text)
-    except tomllib.TOMLDecodeError as error:
+        return parse_toml_text(text)
+    except ValueError as error:
         match = re.search(r"line (\d+)", str(error))
         raise config_error(path, int(match[1]) if match else 1, str(error)) from None
 
