@@ -17,7 +17,7 @@ import os
 import re
 import shlex
 import stat
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from enum import StrEnum
 from itertools import chain
@@ -43,6 +43,7 @@ class FileKind(StrEnum):
     PERF_DATA = "a perf.data file"
     BACKUP = "a backup or snapshot of the store"
     STORE_LOG = "a log of the store"
+    NODE_DATA = "part of a node's data directory"
 
 
 _STORE_KINDS_BY_MAGIC = {b"KVTOPSNP": FileKind.BACKUP, b"KVTOPWAL": FileKind.STORE_LOG}
@@ -58,9 +59,14 @@ class Output(NamedTuple):
     """What is written, if that is a protected kind. It may then replace a file of that kind."""
 
 
-def named_outputs(option: str, names: Iterable[str]) -> list[Output]:
-    """Return the outputs of an option for which ``-`` means standard output."""
-    return [Output(option, Path(name)) for name in names if name != STDOUT]
+def check_conversion(outputs: Collection[str], inputs: Collection[str]) -> None:
+    """Check the ``-o`` files of a command that reads files. ``-`` means standard output."""
+    check_outputs([Output("-o", Path(name)) for name in outputs if name != STDOUT], inputs)
+    # After "kvtop flame x.folded >> x.folded", every stack would count twice.
+    if STDOUT in outputs and Path("/dev/stdout").is_file():
+        for name in inputs:
+            if file_identity(name) == file_identity("/dev/stdout"):
+                raise UsageError(f"standard output goes to {name}, which is also an input.")
 
 
 def check_run(config: Config) -> None:
@@ -96,7 +102,7 @@ def check_outputs(
     for output in outputs:
         if is_stream(output.path):
             continue
-        if (first := files.setdefault(_identity(output.path), output)) is not output:
+        if (first := files.setdefault(file_identity(output.path), output)) is not output:
             raise UsageError(
                 f"{first.option} {first.path} and {output.option} {output.path} are the same "
                 "file; give each its own file."
@@ -104,7 +110,7 @@ def check_outputs(
     if not files:
         return
     all_inputs = chain(inputs, ("/dev/stdin", config_path(os.environ)))
-    _reject_any(files, map(_identity, all_inputs), "is also an input")
+    _reject_any(files, map(file_identity, all_inputs), "is also an input")
     _reject_any(files, _files_of_command(command), "is used by the profiled command")
     for output in files.values():
         if (kind := _kind_of(output)) not in (None, output.kind):
@@ -121,7 +127,8 @@ def _refusal(output: Output, reason: str) -> UsageError:
     return UsageError(f"{output.option} {output.path}: that file {reason}; choose another name.")
 
 
-def _identity(path: str | Path) -> _Identity:
+def file_identity(path: str | Path) -> _Identity:
+    """Return a value that is equal for all names of a file."""
     try:
         status = os.stat(path)  # noqa: PTH116 (a command can have 100,000 arguments)
     except OSError:
@@ -132,11 +139,11 @@ def _identity(path: str | Path) -> _Identity:
 def _files_of_command(command: Sequence[str]) -> Iterator[_Identity]:
     """Yield the files that a command may read or write, as far as its arguments tell."""
     for argument in command:
-        yield _identity(argument)
+        yield file_identity(argument)
         if "=" in argument:
-            yield _identity(argument.partition("=")[2])
+            yield file_identity(argument.partition("=")[2])
         # Most parts of an argument are just words, so they count only if such a file exists.
-        yield from map(_identity, filter(os.path.exists, _parts_of(argument)))
+        yield from map(file_identity, filter(os.path.exists, _parts_of(argument)))
 
 
 def _parts_of(argument: str) -> set[str]:
@@ -154,11 +161,17 @@ def _kind_of(output: Output) -> FileKind | None:
         status = output.path.stat()
     except OSError:
         return None  # There is no such file, or writing it will fail too.
-    if not stat.S_ISREG(status.st_mode) or not status.st_size:
+    if not stat.S_ISREG(status.st_mode):
         return None
-    # Most runs start without this import.
+    # Most runs start without these imports.
     from kvtop.formats.detect import HEAD_SIZE, is_perf_data, is_recording
+    from kvtop.workload.storage.directory import is_node_directory
 
+    # A node's files are in its directory, or one level below.
+    if any(map(is_node_directory, output.path.resolve().parents[:2])):
+        return FileKind.NODE_DATA
+    if not status.st_size:
+        return None
     try:
         head = read_start(output.path, HEAD_SIZE)
     except OSError as error:

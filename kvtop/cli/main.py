@@ -244,9 +244,10 @@ def main(argv: Sequence[str] | None = None, program: str = "kvtop") -> int:
         return 2
     except OutputError as error:
         streams.discard()
-        if str(error):
-            print(f"kvtop: {error}", file=sys.stderr)
-        return 1
+        if not str(error):  # The reader of the pipe has left.
+            return 1
+        print(f"kvtop: {error}", file=sys.stderr)
+        return 2
     except KeyboardInterrupt:
         return 128 + signal.SIGINT
     except Exception as error:

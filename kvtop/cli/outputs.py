@@ -49,15 +49,13 @@ def formats_by_path(
     return {path: _format_of(command, path, chosen) for path in paths}
 
 
-def write_files(contents_by_path: Mapping[str, bytes], are_named_by_user: bool) -> int:
-    """Write the files and return the exit code. Only files that the user named are overwritten."""
+def write_files(contents_by_path: Mapping[str, bytes], are_named_by_user: bool) -> None:
+    """Write the files. Only files that the user named are overwritten."""
     for path, content in contents_by_path.items():
-        if not write_output(path, content, may_replace=are_named_by_user):
-            return 1
+        write_output(path, content, may_replace=are_named_by_user)
         # Even a script needs to be told a file name that kvtop chose.
         if path != STDOUT and (sys.stderr.isatty() or not are_named_by_user):
             print(f"kvtop: wrote {safe_text(path)}.", file=sys.stderr)
-    return 0
 
 
 def _format_of(command: str, path: str, chosen: OutputFormat | None) -> OutputFormat:

@@ -12,6 +12,7 @@ from contextlib import contextmanager, redirect_stderr, redirect_stdout, suppres
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, cast
 
+from kvtop.config.settings import UsageError
 from kvtop.linux.output_files import (
     UnsafePathError,
     check_can_replace,
@@ -201,26 +202,22 @@ def open_stdout_substitute(path: Path) -> io.TextIOWrapper:
     return io.TextIOWrapper(cast(BinaryIO, _ReportFile(path)), "utf-8", "backslashreplace")
 
 
-def write_output(name: str, data: bytes, *, may_replace: bool = True) -> bool:
-    """Write a file, or standard output for ``-``. On failure, print the error and return False.
+def write_output(name: str, data: bytes, *, may_replace: bool = True) -> None:
+    """Write a file, or standard output for ``-``. Raises UsageError or OutputError.
 
     Pass ``may_replace=False`` if kvtop chose the name, so that nothing is overwritten by surprise.
     """
     if name == STDOUT:
         sys.stdout.buffer.write(data)
         sys.stdout.buffer.flush()
-        return True
+        return
     write = write_file if may_replace else write_new_file
     try:
         write(Path(name), data)
     except UnsafePathError:
-        raise  # This is bad input, which `main` reports with exit code 2.
+        raise  # `main` has its own message for this.
     except OSError as error:
-        print(
-            f"kvtop: cannot write {safe_text(name)}: {explain_write_error(error)}.", file=sys.stderr
-        )
-        return False
-    return True
+        raise UsageError(f"cannot write {safe_text(name)}: {explain_write_error(error)}.") from None
 
 
 def show_status(text: str) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import sys
 
-from kvtop.cli.file_guard import check_outputs, named_outputs
+from kvtop.cli.file_guard import check_conversion
 from kvtop.cli.input_limits import with_input_limits
 from kvtop.cli.inputs import add_input_arguments, load_input
 from kvtop.cli.outputs import add_output_arguments, formats_by_path, write_files
@@ -54,9 +54,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(arguments: argparse.Namespace) -> int:
     """Write the files and return the exit code. Raises UsageError for bad input."""
     formats = formats_by_path("flame", arguments.output or [STDOUT], arguments.format)
-    check_outputs(named_outputs("-o", formats), [arguments.file])
+    check_conversion(formats, [arguments.file])
     contents = _render(arguments, set(formats.values()))
-    return write_files({path: contents[formats[path]] for path in formats}, are_named_by_user=True)
+    write_files({path: contents[formats[path]] for path in formats}, are_named_by_user=True)
+    return 0
 
 
 def _render(arguments: argparse.Namespace, formats: set[OutputFormat]) -> dict[OutputFormat, bytes]:

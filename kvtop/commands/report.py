@@ -6,7 +6,7 @@ import argparse
 import sys
 from pathlib import Path
 
-from kvtop.cli.file_guard import check_outputs, named_outputs
+from kvtop.cli.file_guard import check_conversion
 from kvtop.cli.input_limits import with_input_limits
 from kvtop.cli.inputs import add_input_arguments, load_input, reject_filters_of_recording
 from kvtop.cli.loader import is_directory
@@ -45,14 +45,15 @@ def run(arguments: argparse.Namespace) -> int:
     """Write the files and return the exit code. Raises UsageError for bad input."""
     paths = arguments.output or [_named_after_input(arguments)]
     formats = formats_by_path("report", paths, arguments.format)
-    check_outputs(named_outputs("-o", formats), [arguments.file])
+    check_conversion(formats, [arguments.file])
     profile = load_input(arguments, needs_samples=False)
     reject_filters_of_recording(arguments, profile)
     # A recording's other notes are about --event, which its report lacks.
     for note in profile.recording.notes if isinstance(profile, RecordedProfile) else profile.notes:
         print(f"kvtop: {note}.", file=sys.stderr)
     contents = {path: _render(formats[path], profile, arguments) for path in formats}
-    return write_files(contents, are_named_by_user=bool(arguments.output))
+    write_files(contents, are_named_by_user=bool(arguments.output))
+    return 0
 
 
 def _named_after_input(arguments: argparse.Namespace) -> str:

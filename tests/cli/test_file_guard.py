@@ -17,6 +17,7 @@ from kvtop.cli.main import main
 from kvtop.cli.streams import OutputError, open_stdout_substitute
 from kvtop.config.settings import Config, UsageError
 from kvtop.workload.storage.backup import write_backup
+from kvtop.workload.storage.directory import Identity, load_or_save_identity, lock_directory
 from tests.collectors.helpers import KVTOP
 from tests.corpus.selection import RUNS
 from tests.factories.perf_data import perf_data
@@ -63,6 +64,8 @@ def contents() -> dict[Path, bytes]:
         ("report a.folded --format html -o perf.data", "is a perf.data"),
         ("diff a.folded b.folded --format text -o b.folded", "also an input"),
         ("diff a.folded b.folded --format text -o store.bak", "is a backup"),
+        ("diff a.folded,./a.folded b.folded", "lists a file twice"),
+        ("diff b.folded a.folded,link.folded", "lists a file twice"),
         ("bench --baseline a.json cluster.write.8 -- --append a.json", "also an input"),
     ],
 )
@@ -181,3 +184,29 @@ def test_a_report_that_does_not_fit_leaves_the_earlier_one() -> None:
         return {path.name: path.read_text() for path in path.parent.glob("[.r]*")}
 
     assert on_machine({"/mnt": None}, write) == {"report.txt": "yesterday"}
+
+
+@pytest.mark.parametrize("name", ["identity.json", "lock", "log/stamp", "snapshots/1.snap"])
+def test_not_even_a_backup_replaces_a_file_of_a_node(name: str) -> None:
+    node = Path("data/node0")
+    lock_directory(node).close()
+    load_or_save_identity(node, Identity(0, 7, (0,)))
+    for directory in "log", "snapshots":
+        (node / directory).mkdir()
+    (node / "log/stamp").touch()
+    shutil.copy("store.bak", node / "snapshots/1.snap")
+    shutil.copy("store.bak", "data/store.bak")
+
+    with pytest.raises(UsageError, match="a node's data directory"):
+        check_outputs([Output("backup", node / name, FileKind.BACKUP)])
+    check_outputs([Output("backup", Path("data/store.bak"), FileKind.BACKUP)])
+
+
+@pytest.mark.live
+@pytest.mark.parametrize(("output", "status"), [("hard.folded", 2), ("b.folded", 0)])
+def test_standard_output_is_not_appended_to_the_input(output: str, status: int) -> None:
+    with Path(output).open("ab") as file:
+        command = [*KVTOP, "flame", "a.folded", "--format", "folded"]
+        assert subprocess.run(command, stdout=file, timeout=60).returncode == status
+
+    assert Path("a.folded").read_text() == "main;work 3\n"

@@ -167,7 +167,7 @@ def test_a_failed_write_to_stdout_is_reported(
 ) -> None:
     result = through_shell(f"$KVTOP {arguments} {redirection}")
     assert result.stderr == f"kvtop: cannot write standard output: {reason}.\n"
-    assert result.returncode == 1
+    assert result.returncode == 2
 
 
 @pytest.mark.live

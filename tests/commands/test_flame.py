@@ -153,9 +153,9 @@ def test_nothing_is_overwritten_by_bad_input(tmp_path: Path) -> None:
     assert [p.name for p in tmp_path.iterdir()] == ["out.svg"]
 
 
-def test_an_unwritable_output_exits_with_1(tmp_path: Path) -> None:
+def test_an_unwritable_output_exits_with_2(tmp_path: Path) -> None:
     result = flame("-o", tmp_path / "none" / "out.svg", stdin=FOLDED)
-    assert result.returncode == 1
+    assert result.returncode == 2
     assert b"cannot write" in result.stderr and result.stderr.count(b"\n") == 1
 
 

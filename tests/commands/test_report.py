@@ -71,10 +71,10 @@ def test_unusable_input_exits_with_2_and_writes_nothing(
     assert page.read_text() == "a;b 1\n"
 
 
-def test_an_unwritable_output_exits_with_1(
+def test_an_unwritable_output_exits_with_2(
     recording: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert main(["report", str(recording), "-o", str(recording / "x.html")]) == 1
+    assert main(["report", str(recording), "-o", str(recording / "x.html")]) == 2
     assert "cannot write" in capsys.readouterr().err
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from kvtop import __version__
-from kvtop.cli.file_guard import check_outputs, named_outputs
+from kvtop.cli.file_guard import check_conversion, file_identity
 from kvtop.cli.input_limits import add_limit_argument, with_input_limits
 from kvtop.cli.streams import STDOUT, write_output
 from kvtop.commands.diff.comparison import Comparison, compare
@@ -19,7 +19,7 @@ from kvtop.commands.diff.fail_on import ConditionError, parse_condition
 from kvtop.commands.diff.functions import Basis
 from kvtop.commands.diff.gate import GateStatus
 from kvtop.commands.diff.headline import headline
-from kvtop.commands.diff.inputs import open_pair
+from kvtop.commands.diff.inputs import open_pair, require_whole_runs
 from kvtop.commands.diff.json_output import write_json
 from kvtop.commands.diff.model import Selection
 from kvtop.commands.diff.text import comparison_blocks, rate_unit, verdict_text
@@ -148,7 +148,7 @@ def run(arguments: argparse.Namespace) -> int:
     before, after = _split_paths(arguments.before), _split_paths(arguments.after)
     if STDIN in before and STDIN in after:
         raise UsageError("only one of the files can be standard input.")
-    check_outputs(named_outputs("-o", [arguments.output]), [*before, *after])
+    check_conversion([arguments.output], [*before, *after])
     try:
         conditions = [parse_condition(text) for text in arguments.fail_on]
     except ConditionError as error:
@@ -158,14 +158,16 @@ def run(arguments: argparse.Namespace) -> int:
         tuple(arguments.target), arguments.skip, arguments.event, arguments.everything, per_run
     )
     pair = open_pair(before, after, selection)
+    if conditions:
+        require_whole_runs(pair)
     comparison = compare(pair, conditions, arguments.confidence, arguments.by)
 
     width = stdout_width() if arguments.output == STDOUT else MAX_WIDTH
     text = _render(comparison, output_format, arguments.rows, arguments.full, width)
     if arguments.output == STDOUT:
         sys.stdout.write(text)
-    elif not write_output(arguments.output, text.encode()):
-        return 2  # 1 would mean that a condition failed.
+    else:
+        write_output(arguments.output, text.encode())
     if comparison.status is GateStatus.INCONCLUSIVE:
         _explain_inconclusive(comparison)
     return _EXIT_CODES[comparison.status]
@@ -193,7 +195,7 @@ def _split_paths(argument: str) -> list[str]:
     shown = ",".join("URL" if is_url(path) else path for path in paths)
     if not all(paths):
         raise UsageError(f"{shown!r} contains an empty file name; remove the extra comma.")
-    if len(set(paths)) < len(paths):
+    if len({path if is_url(path) else file_identity(path) for path in paths}) < len(paths):
         raise UsageError(f"{shown!r} lists a file twice; each run can only count once.")
     return paths
 

@@ -59,6 +59,8 @@ def parse_condition(text: str) -> GateCondition:
         )
     if not in_seconds and number <= -100:
         raise ConditionError(f"{text!r} could never fail, because nothing drops by more than 100%")
+    if unit == "pp" and number >= 100:
+        raise ConditionError(f"{text!r} could never fail, because no share is above 100%")
     text, in_points = text.strip(), unit == "pp"
     limit = number * UNIT_SECONDS[unit] if in_seconds else number / 100
 

@@ -101,6 +101,17 @@ def open_pair(
     return replace(pair, detailed=replace(pair, before=detailed_sides[0], after=detailed_sides[1]))
 
 
+def require_whole_runs(pair: Pair) -> None:
+    """Raise UsageError if commands are compared, and one of them has lost part of its samples."""
+    if all(run.exit_status is None and run.timing is None for run in pair.runs):
+        return  # A server's rates and latencies are right for the time that is left.
+    for run in pair.runs:
+        if run.is_cut_off:
+            raise UsageError(
+                f"cannot evaluate --fail-on: {safe_text(run.name)} is incomplete; record it again."
+            )
+
+
 def _detailed_stack(table: StackTable, stack: int, attributed: int) -> int:
     frames = table.resolved(stack)
     function_ids = [
@@ -247,6 +258,7 @@ def _load_run(path: str, table: StackTable, selection: Selection) -> Run:
         run.hidden_managed = _functions_missing_from(run, profile)
     run.is_recording = isinstance(profile, RecordedProfile)
     if isinstance(profile, RecordedProfile):
+        run.is_cut_off = bool(profile.recording.warning)
         findings = read_findings(profile.state, selection.skip)
         run.warnings = [finding for finding in findings if finding.severity >= Severity.WARNING]
         if not (selection.is_partial or selection.everything):

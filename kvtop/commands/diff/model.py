@@ -225,6 +225,8 @@ class Run(Struct):
     """Names of the managed (such as Python) functions that ``--everything`` hides, because it shows
     the interpreter's native frames instead."""
     is_recording: bool = False
+    is_cut_off: bool = False
+    """Whether the end of the recording is missing, because it is damaged or still growing."""
     counts_requests: bool = False
     """Whether the run's operations are requests that a server answered."""
     offered_loads: frozenset[tuple[int, float | None]] = frozenset()

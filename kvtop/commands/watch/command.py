@@ -163,6 +163,8 @@ def run(arguments: argparse.Namespace) -> int:
     directory = arguments.directory or _default_directory()
     name = safe_text(str(directory))
     if arguments.list:
+        if arguments.directory and not arguments.directory.exists():
+            raise UsageError(f"--output-dir {name}: there is no such directory.")
         return _list_incidents(directory)
     try:
         conditions = [parse_condition(text) for text in arguments.on or DEFAULT_CONDITIONS]

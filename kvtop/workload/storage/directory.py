@@ -8,7 +8,7 @@ import os
 from pathlib import Path
 from typing import IO
 
-from msgspec import Struct, to_builtins
+from msgspec import Struct, ValidationError, convert, to_builtins
 
 REPLACE_NODE_HINT = (
     "Move this node's data directory away, then let the node join again (raft_server --node N "
@@ -16,6 +16,7 @@ REPLACE_NODE_HINT = (
 )
 """The advice that ends most error messages about data that cannot be trusted."""
 _IDENTITY_FILE = "identity.json"
+_LOCK_FILE = "lock"
 _VERSION = 3
 
 
@@ -26,7 +27,7 @@ class DirectoryInUse(OSError):
 def lock_directory(directory: Path) -> IO[bytes]:
     """Create and lock a directory until the result is closed. Raises DirectoryInUse, OSError."""
     make_directory(directory)
-    file = (directory / "lock").open("ab")
+    file = (directory / _LOCK_FILE).open("ab")
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -49,17 +50,24 @@ class Identity(Struct, frozen=True):
     """After ``--force-new-cluster``, the ID of the previous cluster."""
 
 
+class _Versioned(Struct):
+    version: int
+
+
+def is_node_directory(directory: Path) -> bool:
+    """Return whether a node has kept its data in a directory. Never raises."""
+    return all(os.access(directory / name, os.F_OK) for name in (_IDENTITY_FILE, _LOCK_FILE))
+
+
 def read_identity(directory: Path) -> Identity | None:
     """Return the saved identity, or None for a new directory. Raises OSError, ValueError."""
     path = directory / _IDENTITY_FILE
     try:
         fields = json.loads(path.read_text())
-        version = fields.pop("version")
-        fields["voters"] = tuple(fields["voters"])
-        identity = Identity(**fields)
+        version, identity = convert(fields, _Versioned).version, convert(fields, Identity)
     except FileNotFoundError:
         return None
-    except (ValueError, KeyError, TypeError) as error:
+    except (ValueError, ValidationError) as error:
         raise ValueError(f"{path} is damaged: {error}. {REPLACE_NODE_HINT}") from None
     if version != _VERSION:
         raise ValueError(
