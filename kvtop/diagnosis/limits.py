@@ -384,10 +384,9 @@ _HOST_LIMITS: tuple[Rule[HostOfProgram], ...] = (
 _FAILURES = "requests get an error or no response"
 _FAILING_ROUTE: Rule[Responses] = Rule(
     "failing-endpoint",
-    "Most requests of a route get no response, HTTP's 5xx or a server error of gRPC, so its "
-    "latency is not that of its real work.",
+    "At least 5% of a route's requests get no response, HTTP's 5xx or a server error of gRPC.",
     (
-        at_least(Responses.share_of_errors, 0.5, "The median is then the latency of a failure."),
+        at_least(Responses.share_of_errors, 0.05, "As in kvtop diff, that outweighs speed."),
         at_least(Responses.errors, 5, "Fewer may be one client's bad request, and its retries."),
         lacks(Responses.are_errors_of_database),
     ),
@@ -453,7 +452,7 @@ def host_limits(
 
 
 def failing_routes(snapshot: Snapshot, rule_log: RuleLog) -> list[Finding]:
-    """Return a finding for each route that mostly fails, the worst first."""
+    """Return a finding for each route that often fails, the worst first."""
     if snapshot.traffic is None:
         return []
     routes = (

@@ -177,7 +177,7 @@ METRICS = {
     "p99": _percentile(lambda state: state.throughput.p99),
     "p99.9": _percentile(lambda state: state.throughput.p999),
     "request": WatchedMetric(UNIT_SECONDS, _slowest_request, _LATENCY_CAUSES),
-    "errors": WatchedMetric({"": 1.0, "/s": 1.0}, _error_rate, _LATENCY_CAUSES),
+    "errors": WatchedMetric({"": 1.0, "/s": 1.0}, _error_rate, ("errors", *_LATENCY_CAUSES)),
     "cpu": WatchedMetric({"%": 1.0}, _cpu, ("cpu",), read_lowest=_cpu),
     "cpu-wait": WatchedMetric({"%": 1.0}, _cpu_wait, ("cpu-wait",)),
     "memory": WatchedMetric(UNIT_BYTES, _memory, ("memory",), read_lowest=_memory),

@@ -5,15 +5,18 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from kvtop.commands.watch.command import _describe
 from kvtop.commands.watch.incidents import (
     INCIDENT_SECONDS,
     METRICS,
     SECONDS_BETWEEN_INCIDENTS,
+    Incident,
     IncidentTracker,
     parse_condition,
 )
 from kvtop.model.events import Marker, MarkerKind, ServedRequests
 from kvtop.model.state.run_state import RunState
+from tests.diagnosis.limits.test_failing_routes import failing_with
 from tests.factories.run import START, fill, make_state
 from tests.factories.server import ITEMS, LONG_POLL, STUCK, route, server_state
 from tests.factories.watched_cluster import Watched
@@ -172,6 +175,15 @@ def test_every_kind_of_failed_request_meets_a_condition_on_errors(kind: str) -> 
     assert alert_text("errors>1", server_state([replace(ITEMS, **{kind: 5})])) == (
         "errors 5 per second"
     )
+
+
+def test_a_failing_route_is_the_cause_of_an_incident_of_errors() -> None:
+    condition, incident = parse_condition("errors>1"), Incident(START)
+    incident.add(condition, condition.check(server_state([replace(ITEMS, errors=5)]), START + 50))
+
+    line = _describe(incident, failing_with("503").diagnose().findings)
+
+    assert line.startswith("errors 5 per second: GET /orders fails")
 
 
 def test_errors_are_not_missed_if_a_later_interval_arrives_before_the_poll() -> None:

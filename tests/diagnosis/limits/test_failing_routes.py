@@ -1,4 +1,4 @@
-"""Routes whose responses are mostly errors."""
+"""Routes whose requests fail."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ QUICK = InState(KernelState.RUNNING, 0.002)
 
 
 @pytest.mark.parametrize(("errors", "expected"), [(5, ["failing-endpoint"]), (4, [])])
-def test_a_fast_route_is_a_problem_if_half_of_its_responses_are_errors(
+def test_a_fast_route_is_a_problem_if_5_percent_of_its_responses_are_errors(
     errors: int, expected: list[str]
 ) -> None:
-    scenario = serve(light_server(), QUICK, fast=99, slow_per_second=10, errors_per_second=errors)
+    scenario = serve(light_server(), QUICK, fast=99, slow_per_second=90, errors_per_second=errors)
     assert scenario.rule_ids == expected
 
 
@@ -52,3 +52,17 @@ def test_a_failing_route_has_its_status_code() -> None:
 
 def test_failed_commands_of_a_databases_clients_are_no_problem() -> None:
     assert failing_with("error").rule_ids == []
+
+
+@pytest.mark.parametrize(
+    ("failures", "expected"),
+    [({"errors": 3}, ", 3% failed"), ({"abandoned": 2}, ", 2% failed"), ({}, "")],
+)
+def test_the_summary_has_the_share_of_requests_that_failed(
+    failures: dict[str, int], expected: str
+) -> None:
+    scenario = light_server()
+    for second in range(1, scenario.seconds + 1):
+        scenario.event(ServedRequests(second, 1.0, 1.0, (route("GET /", 0.002, 100, **failures),)))
+
+    assert scenario.summary.headline == f"Serving 100 req/s: p50 2 ms, p99 2 ms{expected}"
