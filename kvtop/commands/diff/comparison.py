@@ -98,7 +98,8 @@ def compare(
     run_time = run_time_change(normalizer, metrics, alpha) if pair.per_run else None
     if run_time is not None:
         metrics = with_evidence_of_work(metrics, run_time, functions, alpha)
-    verdicts = Gate(pair, metrics, functions, normalizer, run_time, alpha).verdicts(conditions)
+    gate = Gate(pair, metrics, functions, normalizer, run_time, alpha)
+    verdicts, undecided = gate.verdicts(conditions)
     tested_alone = [function for verdict in verdicts for function in verdict.culprits]
     culprit = find_culprit(normalizer, functions, alpha, tested_alone)
     changed_routes, host = route_changes(pair, confidence), pair.busier_host
@@ -127,6 +128,7 @@ def compare(
         verdicts=tuple(verdicts),
         own_warnings=(warnings_only_in(*pair.sides), warnings_only_in(*pair.sides[::-1])),
         notes=(
+            *undecided,
             *_input_notes(pair),
             *_notes_on_unequal_runs(pair, metrics),
             *route_notes(pair, confidence, changed_routes, is_worse),

@@ -79,18 +79,23 @@ class Gate(Struct, frozen=True):
     alpha: float
     """The accepted probability that any of the conditions fails by chance."""
 
-    def verdicts(self, conditions: Sequence[GateCondition]) -> list[Verdict]:
-        """Evaluate all conditions. Raises UsageError if the data cannot decide one."""
+    def verdicts(self, conditions: Sequence[GateCondition]) -> tuple[list[Verdict], list[str]]:
+        """Return the verdicts, and a message for each condition that the data cannot decide.
+
+        Unless another condition fails, such a message is raised as a UsageError instead.
+        """
         alpha = self.alpha / max(len(conditions), 1)  # Bonferroni correction
-        verdicts = []
+        verdicts, undecided = [], []
         for condition in conditions:
             try:
                 verdicts.append(self._gate_for(condition)._evaluate(condition, alpha))
             except _CannotEvaluate as error:
-                raise UsageError(f"cannot evaluate {condition.text!r}: {error}.") from None
+                undecided.append(f"cannot evaluate {condition.text!r}: {error}")
+        if undecided and not any(verdict.status is GateStatus.FAIL for verdict in verdicts):
+            raise UsageError(f"{undecided[0]}.")
         if verdicts and all(verdict.status is GateStatus.PASS for verdict in verdicts):
             self._reject_new_failure(conditions)
-        return verdicts
+        return verdicts, undecided
 
     def _reject_new_failure(self, conditions: Sequence[GateCondition]) -> None:
         """Raise UsageError if the program now fails, since failing is fast, and passes any limit.
@@ -278,8 +283,8 @@ class Gate(Struct, frozen=True):
         shortest = min(self.pair.runs, key=lambda run: run.observed_seconds)
         seconds = floor(10 * shortest.observed_seconds) / 10  # 7.99 s must not read as enough.
         raise _CannotEvaluate(
-            f"{safe_text(shortest.name)} has {seconds:.1f} s of samples; "
-            "record at least 8 s, or several runs per side"
+            f"{safe_text(shortest.name)} has {seconds:.1f} s of samples after its start-up, "
+            "and 8 s are needed; record at least 12 s, or several runs per side"
         )
 
     def _function_change(

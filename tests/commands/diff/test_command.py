@@ -304,6 +304,16 @@ def test_a_failed_condition_takes_precedence_over_an_inconclusive_one(
     assert "times as many samples" in result["conditions"][0]["advice"]
 
 
+def test_a_failed_condition_takes_precedence_over_one_that_cannot_be_evaluated(
+    folded: tuple[str, str], capsys: pytest.CaptureFixture[str]
+) -> None:
+    Path(folded[0]).write_text("main;encode 4000\nmain;decode 6000\n")
+    Path(folded[1]).write_text("main;encode 5000\nmain;decode 5000\n")
+    assert main(["diff", *folded, *fail_on("p99>10%", "self:encode>2pp")]) == 1
+    assert "cannot evaluate 'p99>10%'" in capsys.readouterr().out
+    assert main(["diff", *folded, *fail_on("p99>10%", "self:encode>20pp")]) == 2
+
+
 def test_repeated_runs_are_the_observations(
     recordings: dict[str, str], capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -344,7 +354,7 @@ def test_metrics_of_short_recordings_cannot_be_gated(
     assert main(["diff", first, second]) == 0
     assert main(["diff", first, second, "--fail-on", "ops/s<-5%"]) == 2
     assert re.search(
-        r"[12]\.kvtop has [45]\.\d s of samples; record at least 8 s", capsys.readouterr().err
+        r"[12]\.kvtop has [45]\.\d s of samples.*record at least 12 s", capsys.readouterr().err
     )
     assert main(["diff", first, second, "--fail-on", "self:encode>50%"]) == 0
 
@@ -358,7 +368,7 @@ def test_a_recording_that_is_barely_too_short_is_not_rounded_up_to_the_minimum(
 
     assert main(["diff", *files, "--skip", str(skip), "--fail-on", "ops/s<-5%"]) == 2
 
-    assert "has 7.9 s of samples; record at least 8 s" in capsys.readouterr().err
+    assert "has 7.9 s of samples after its start-up, and 8 s are needed" in capsys.readouterr().err
 
 
 def test_the_output_suffix_selects_the_format(
