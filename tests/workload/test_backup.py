@@ -11,7 +11,7 @@ import pytest
 import redis.asyncio
 
 from kvtop.cli.main import main
-from kvtop.workload.clerk.clerk import Clerk, Cluster
+from kvtop.workload.clerk.clerk import Clerk, Cluster, DeadlinePassed
 from kvtop.workload.node.backups import CHUNK_BYTES
 from kvtop.workload.node.main import Node
 from kvtop.workload.node.state_machine import StateMachine
@@ -20,7 +20,7 @@ from kvtop.workload.storage.backup import restore, write_backup
 from kvtop.workload.storage.directory import Identity
 from kvtop.workload.storage.snapshots import open_snapshot
 from kvtop.workload.supervisor.plan import free_ports
-from tests.collectors.helpers import installed
+from tests.collectors.helpers import installed, until
 from tests.workload.conftest import leader_of
 from tests.workload.node.exchange import exchange
 
@@ -120,6 +120,61 @@ async def test_kv_health_reflects_lost_and_removed_nodes(
     capsys.readouterr()
     assert await _kv([leader], "health", "--deadline", "1") == 1
     assert "leads" not in capsys.readouterr().out, "a leader without a quorum does not serve"
+
+
+@pytest.mark.live
+async def test_kv_checks_members_that_the_configuration_file_lacks(
+    nodes: list[Node], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    leader = await leader_of(nodes)
+    config = tmp_path / "old.conf"
+    number = leader.server.options.id
+    config.write_text(f"node{number}ip=127.0.0.1\nnode{number}port={leader.provider.port}\n")
+
+    async def kv(*arguments: str) -> tuple[int, str]:
+        status = await asyncio.to_thread(main, ["kv", *arguments, "--config", str(config)])
+        return status, capsys.readouterr().out
+
+    assert (await kv("member", "list"))[1].count("127.0.0.1:") == 3
+    assert (await kv("status"))[1].count("follower") == 2
+    stopped = next(node for node in nodes if node is not leader)
+    await stopped.stop()
+    status, text = await kv("health")
+    assert status == 1
+    assert f"node{stopped.server.options.id}: " in text
+
+
+@pytest.mark.live
+async def test_kv_status_names_a_removed_node(
+    nodes: list[Node], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    leader = await leader_of(nodes)
+    config = tmp_path / "old.conf"
+    config.write_text(
+        "".join(f"node{n}ip=127.0.0.1\nnode{n}port={nodes[n].provider.port}\n" for n in range(3))
+    )
+    removed = next(node.server.options.id for node in nodes if node is not leader)
+    assert await _kv([leader], "member", "remove", str(removed)) == 0
+
+    assert await asyncio.to_thread(main, ["kv", "status", "--config", str(config)]) == 0
+
+    assert f"node{removed}: was removed" in capsys.readouterr().out
+
+
+@pytest.mark.live
+async def test_a_request_that_times_out_says_that_there_is_no_leader(nodes: list[Node]) -> None:
+    leader = await leader_of(nodes)
+    survivor = next(node for node in nodes if node is not leader)
+    for node in nodes:
+        if node is not survivor:
+            await node.stop()
+    await until(lambda: survivor.server.raft.leader is None)
+    cluster = Cluster(
+        {survivor.server.options.id: NodeAddress("127.0.0.1", survivor.provider.port)}
+    )
+    with pytest.raises(DeadlinePassed, match="knows no leader"):
+        await Clerk(cluster, deadline=1).get(b"a")
+    await cluster.close()
 
 
 @pytest.mark.live

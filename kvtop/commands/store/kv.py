@@ -7,7 +7,7 @@ import asyncio
 import json
 import sys
 from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -20,14 +20,15 @@ from kvtop.report.blocks import Table, number_columns, text_columns
 from kvtop.report.text import print_blocks
 from kvtop.util.formatting import duration_text
 from kvtop.util.sanitize import safe_text
-from kvtop.workload.clerk.clerk import Clerk, ClerkError, Cluster, fetch_report
+from kvtop.workload.clerk.clerk import Clerk, ClerkError, Cluster, discover, fetch_report
 from kvtop.workload.node.limits import MAX_KEY_BYTES, SIZE_LIMITS
 from kvtop.workload.rpc.kv_pb2 import Change
-from kvtop.workload.rpc.peers import NodeAddress
+from kvtop.workload.rpc.peers import NodeAddress, read_addresses
 from kvtop.workload.status import NodeReport
 from kvtop.workload.storage.backup import write_backup
 
 Addresses = dict[int, NodeAddress]
+Responses = dict[int, NodeReport | BaseException]
 Operation = Callable[[argparse.Namespace, Addresses], Coroutine[Any, Any, int]]
 
 _DEFAULT_DEADLINE_SECONDS = 10.0
@@ -176,10 +177,10 @@ async def _member(arguments: argparse.Namespace, addresses: Addresses) -> int:
 
 
 async def _list_members(addresses: Addresses) -> int:
-    reports = _successful(await _poll_nodes(addresses))
-    if not reports:
+    addresses, responses = await _poll_members(addresses)
+    newest = _reference(responses)
+    if newest is None:
         return fail("no node responds")
-    newest = max(reports, key=lambda report: report.commit)
     rows = []
     for node in sorted({*newest.voters, *newest.learners}):
         kind = "voter" if node in newest.voters else "learner"
@@ -205,8 +206,8 @@ async def _back_up(arguments: argparse.Namespace, addresses: Addresses) -> int:
 
 
 async def _status(arguments: argparse.Namespace, addresses: Addresses) -> int:
-    responses = await _poll_nodes(addresses)
-    reports = _successful(responses)
+    _, responses = await _poll_members(addresses)
+    reports, reference = _successful(responses), _reference(responses)
     problems = []
     for node, response in responses.items():
         name = f"node{node}"
@@ -216,6 +217,9 @@ async def _status(arguments: argparse.Namespace, addresses: Addresses) -> int:
             failure, fields = str(response), {"name": name, "failure": str(response)}
         if arguments.json:
             print(json.dumps(fields))
+        elif reference is not None and node in reference.removed:
+            is_running = isinstance(response, NodeReport)
+            problems.append(f"{name}: was removed{'; stop its process' if is_running else ''}")
         elif failure:
             problems.append(safe_text(f"{name}: {failure}"))
         elif isinstance(response, NodeReport) and response.unproven:
@@ -234,10 +238,8 @@ def _status_row(report: NodeReport) -> list[str]:
 
 
 async def _health(arguments: argparse.Namespace, addresses: Addresses) -> int:
-    responses = await _poll_nodes(addresses)
-    reference = max(
-        _successful(responses), key=lambda report: (not report.problem, report.commit), default=None
-    )
+    addresses, responses = await _poll_members(addresses)
+    reference = _reference(responses)
     problems = [
         f"node{node}: {problem}"
         for node, response in responses.items()
@@ -259,10 +261,7 @@ async def _health(arguments: argparse.Namespace, addresses: Addresses) -> int:
 def _node_problem(
     node: int, response: NodeReport | BaseException, reference: NodeReport | None
 ) -> str:
-    """Describe a node's problem, or return '' if it has none.
-
-    ``reference`` is the report of a node whose cluster ID and member list are taken as correct.
-    """
+    """Describe a node's problem, or return '' if it has none."""
     if reference is not None:
         if isinstance(response, NodeReport) and response.cluster != reference.cluster:
             return f"belongs to another cluster: {response.failure or 'empty its directory'}"
@@ -271,13 +270,40 @@ def _node_problem(
     return response.problem if isinstance(response, NodeReport) else str(response)
 
 
-async def _poll_nodes(addresses: Addresses) -> dict[int, NodeReport | BaseException]:
+async def _poll_members(addresses: Addresses) -> tuple[Addresses, Responses]:
+    """Poll the nodes in ``addresses``, and the members that a configuration file does not list.
+
+    Return all known addresses, and a response or an error for each node.
+    """
+    responses = await _poll_nodes(addresses)
+    reference = _reference(responses)
+    if reference is None:
+        return addresses, responses
+    unlisted = {*reference.voters, *reference.learners} - addresses.keys()
+    if not unlisted:
+        return addresses, responses
+    known: Addresses = {}
+    source = next(node for node, response in responses.items() if response is reference)
+    with suppress(ClerkError):
+        known = read_addresses(await discover([addresses[source]]))
+    found = {node: known[node] for node in unlisted & known.keys()}
+    responses |= dict.fromkeys(sorted(unlisted), ClerkError("its address is unknown"))
+    return addresses | found, responses | await _poll_nodes(found)
+
+
+def _reference(responses: Responses) -> NodeReport | None:
+    """Return the report whose cluster ID and member list are taken as correct."""
+    reports = _successful(responses)
+    return max(reports, key=lambda report: (not report.problem, report.commit), default=None)
+
+
+async def _poll_nodes(addresses: Addresses) -> Responses:
     requests = map(fetch_report, addresses.values())
     responses = await asyncio.gather(*requests, return_exceptions=True)
     return dict(zip(addresses, responses, strict=True))
 
 
-def _successful(responses: dict[int, NodeReport | BaseException]) -> list[NodeReport]:
+def _successful(responses: Responses) -> list[NodeReport]:
     return [response for response in responses.values() if isinstance(response, NodeReport)]
 
 

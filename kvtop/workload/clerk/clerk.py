@@ -363,7 +363,8 @@ class Clerk:
                 hint = result.leader if result.HasField("leader") else None
                 self._cluster.mark_not_leader(node, hint)
                 request.was_redirected = self._cluster.leader is not None
-                request.last_error = f"node {node} is not the leader"
+                problem = "knows no leader" if hint is None else "is not the leader"
+                request.last_error = f"node {node} {problem}"
             case kv.OVERLOADED:
                 request.last_error = f"node {node} is overloaded"
             case kv.OVERDUE:

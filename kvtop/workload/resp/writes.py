@@ -50,6 +50,8 @@ def _set(args: list[bytes]) -> CommandStep:
             command.condition = kv.IF_ABSENT
         elif option == b"XX" and command.condition != kv.IF_ABSENT:
             command.condition = kv.IF_PRESENT
+        elif option in (b"EX", b"PX", b"EXAT", b"PXAT"):
+            raise CommandError("ERR key expiry is not supported")
         else:
             raise CommandError(SYNTAX_ERROR)
     return CommandStep(key, command, _encode_set)

@@ -42,3 +42,9 @@ async def test_an_unsupported_write_changes_nothing(
 
     assert response.startswith(b"-ERR ")
     assert await client.get("a") == b"1"
+
+
+async def test_key_expiry_is_refused_as_unsupported(node: Node) -> None:
+    response = await exchange(node, b"SET a 2 NX px 9\r\nQUIT\r\n")
+
+    assert response.startswith(b"-ERR key expiry is not supported")
