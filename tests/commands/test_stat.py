@@ -177,7 +177,7 @@ def test_the_command_starts_as_it_would_without_kvtop(command):
 @pytest.mark.live
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_signal_ends_the_command_and_the_repeats_but_keeps_the_counts(number):
-    command = *KVTOP, "stat", "-r", "5", "sh", "-c", "echo started; sleep 600"
+    command = *KVTOP, "stat", "-r", "5", "sh", "-c", "(echo started; exec sleep 600); true"
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
         process.stdout.readline()
         process.send_signal(number)
@@ -185,6 +185,15 @@ def test_a_signal_ends_the_command_and_the_repeats_but_keeps_the_counts(number):
 
     assert (process.returncode, later_output) == (128 + number, b"")
     assert b"task-clock" in table
+
+
+@pytest.mark.live
+def test_the_signal_that_killed_the_command_is_named():
+    killed, exited = (kvtop("stat", "sh", "-c", script) for script in ("kill -9 $$", "exit 137"))
+
+    assert killed.returncode == exited.returncode == 137
+    assert "killed by SIGKILL" in killed.stderr
+    assert "killed" not in exited.stderr
 
 
 @pytest.mark.live

@@ -49,6 +49,8 @@ class HeldCommand:
         """What the process has used before it runs the command."""
         self.usage: resource.struct_rusage | None = None
         """What the process and its reaped children have used, once `has_exited` is true."""
+        self.fatal_signal = 0
+        """The number of the signal that killed the command, or 0."""
         self.exit_status = 0
         """The exit status, or 128 plus the number of the signal that killed the command."""
 
@@ -66,6 +68,7 @@ class HeldCommand:
             if pid:
                 code = os.waitstatus_to_exitcode(status)
                 self.usage, self.exit_status = usage, 128 - code if code < 0 else code
+                self.fatal_signal = max(0, -code)
         return self.usage is not None
 
     def send(self, number: int) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
+import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -20,6 +21,7 @@ from kvtop.linux.permissions import may_sample_kernel, perf_errno
 from kvtop.linux.procfs import EVERY_PID, process_exists
 from kvtop.model.events import TASK_CLOCK
 from kvtop.model.events.perf_names import counter_name
+from kvtop.util.process import signal_name
 from kvtop.util.signals import not_ignored
 
 _STOP_SIGNALS = not_ignored(signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
@@ -78,6 +80,9 @@ def measure(plan: Plan) -> Run:
             from_perf.pop(TASK_CLOCK, None)  # It includes idle time.
         status = command.exit_status if command and not is_cut_short else 0
         waiter.note_pending_signals()
+        if command and command.fatal_signal and not (is_cut_short or waiter.stop_signal):
+            name = signal_name(command.fatal_signal)
+            print(f"kvtop: the command was killed by {name}.", file=sys.stderr)
         return Run(
             _combined(plan.events, from_perf, from_kernel),
             seconds,
