@@ -372,8 +372,8 @@ def beside_cluster_findings(
     def adds_something(finding: Finding) -> bool:
         if finding.rule_id in _FAULTS_OF_PROGRAM:
             return True
-        if finding.rule_id == PEER_REFUSES.id:
-            # The finding about the lost node already names it.
+        if finding.rule_id == PEER_REFUSES.id or finding.kind is Kind.ERRORS:
+            # A lost node explains both, and has its own finding.
             return not any(kind.loses_vote for kind in kinds)
         if finding.explains_requests:
             return not (causes or has_loss)
