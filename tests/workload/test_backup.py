@@ -58,7 +58,7 @@ async def test_a_new_cluster_starts_from_a_backup(
     (tmp_path / "folder").mkdir()
     os.mkfifo(tmp_path / "pipe")
     for name in ("folder", "pipe"):
-        assert await _kv([node], "backup", str(tmp_path / name)) == 1
+        assert await _kv([node], "backup", str(tmp_path / name)) == 2
     assert (tmp_path / "pipe").is_fifo()
     (port,) = free_ports(1)
     config = tmp_path / "new.conf"
@@ -77,7 +77,7 @@ async def test_a_new_cluster_starts_from_a_backup(
     await cluster.close()
     process.terminate()
     await process.wait()
-    assert main([*arguments], "raft_server") == 1
+    assert main([*arguments], "raft_server") == 2
     assert "Start without --restore" in capsys.readouterr().err
 
 
@@ -89,7 +89,7 @@ def test_a_damaged_backup_is_refused(tmp_path: Path, capsys: pytest.CaptureFixtu
     data = bytearray(backup.read_bytes())
     data[-50] ^= 1
     backup.write_bytes(data)
-    assert main(["--config", str(config), "--restore", str(backup)], "raft_server") == 1
+    assert main(["--config", str(config), "--restore", str(backup)], "raft_server") == 2
     assert "does not match its checksum" in capsys.readouterr().err
 
 

@@ -200,7 +200,7 @@ async def _back_up(arguments: argparse.Namespace, addresses: Addresses) -> int:
         with replace_durably(arguments.file) as file:
             size = write_backup(file, chunks)
     except OSError as error:
-        return fail(f"cannot write {arguments.file}: {error.strerror}")
+        raise UsageError(f"cannot write {arguments.file}: {error.strerror}.") from None
     print(f"{arguments.file}: {size:,} bytes")
     return 0
 

@@ -24,8 +24,13 @@ from kvtop.workload.raft.membership import refuse_removed
 from kvtop.workload.raft.types import ChangeRefused
 from kvtop.workload.rpc.peers import NodeAddress, read_addresses
 from kvtop.workload.status import NodeReport
-from kvtop.workload.storage.backup import restore
-from kvtop.workload.storage.directory import Identity, lock_directory, read_identity
+from kvtop.workload.storage.backup import check_can_restore, restore
+from kvtop.workload.storage.directory import (
+    Identity,
+    is_node_directory,
+    lock_directory,
+    read_identity,
+)
 from kvtop.workload.storage.snapshots import DamagedSnapshot, open_snapshot
 from kvtop.workload.supervisor.cluster_config import ClusterConfig
 
@@ -89,6 +94,8 @@ def _check_arguments(arguments: argparse.Namespace, config: ClusterConfig) -> No
         raise UsageError("--join needs --node N: nodes join one at a time.")
     if arguments.force_new_cluster and arguments.node is None:
         raise UsageError("--force-new-cluster needs --node N, the node whose data is kept.")
+    if arguments.resp_port and arguments.resp_port + (last := max(config.nodes)) > MAX_PORT:
+        raise UsageError(f"--resp-port must be at most {MAX_PORT - last}: node N adds N to it.")
     if arguments.restore:
         try:
             arguments.restore.open("rb").close()
@@ -104,6 +111,8 @@ def run(arguments: argparse.Namespace) -> int:
     config = read_config(arguments.config)
     _check_arguments(arguments, config)
     directory = arguments.dir or _configured_directory(config, arguments.config)
+    if is_node_directory(directory):  # The nodes would start empty, in subdirectories of it.
+        raise UsageError(f"{directory} is the directory of one node; name the directory above it.")
     prepare_store_directory(directory)
     nodes = sorted(config.nodes) if arguments.node is None else [arguments.node]
     _check_not_running(directory, nodes)
@@ -171,7 +180,13 @@ def _cluster_id(text: str) -> int:
 
 
 def _restore(path: Path, config: ClusterConfig, directory: Path, nodes: list[int]) -> None:
-    backup = open_snapshot(path)
+    """Restore all nodes, or none if the backup or a directory is refused with a UsageError."""
+    try:
+        backup = open_snapshot(path)
+        for node in nodes:
+            check_can_restore(directory / f"node{node}")
+    except (DamagedSnapshot, ValueError) as error:
+        raise UsageError(str(error)) from None
     # A new cluster ID keeps nodes with the old data from joining.
     cluster = _cluster_id(f"{_format_peers(config.addresses)} {backup.checksum}")
     voters = tuple(sorted(config.nodes))

@@ -19,11 +19,16 @@ def write_backup(file: BinaryIO, chunks: Iterable[bytes]) -> int:
     return size
 
 
-def restore(backup: SnapshotFile, directory: Path, identity: Identity) -> None:
-    """Create the data directory of one node of a new cluster. Raises OSError, ValueError."""
+def check_can_restore(directory: Path) -> None:
+    """Raise ValueError if a node's directory holds data."""
     # A directory without a log may be left from an interrupted restore, which can be repeated.
     if (directory / "log").exists():
         raise ValueError(f"{directory} holds data. Start without --restore, or empty it first.")
+
+
+def restore(backup: SnapshotFile, directory: Path, identity: Identity) -> None:
+    """Create the data directory of one node of a new cluster. Raises OSError, ValueError."""
+    check_can_restore(directory)
     snapshots = directory / "snapshots"
     make_directory(snapshots)
     chunks = (backup.read(offset, _CHUNK_BYTES) for offset in range(0, backup.size, _CHUNK_BYTES))
