@@ -10,6 +10,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from kvtop.cli.main import main
 from kvtop.commands.stat.model import Count, Run
@@ -224,3 +225,22 @@ def test_an_unknown_event_is_refused_before_the_command_runs():
 
     assert (result.returncode, result.stdout) == (2, "")
     assert "did you mean page-faults?" in result.stderr
+
+
+def test_means_that_include_a_failed_run_say_so():
+    good = run_of({"task-clock": Count(1000.0, "msec")})
+
+    assert "These means include 1 failed run." in table_rows(good, replace(good, exit_status=3))
+    assert "failed" not in " ".join(table_rows(good, good))
+
+
+@pytest.mark.live
+def test_the_delay_takes_a_unit_of_time():
+    assert kvtop("stat", "-D", "0.01s", "--duration", "0.1", "sleep", "60").returncode == 0
+
+
+@pytest.mark.live
+def test_the_kernel_counts_if_perf_may_not_be_executed(tmp_path):
+    (tmp_path / "perf").touch(0o644)
+
+    assert stat_totals("/bin/true", env={**os.environ, "PATH": str(tmp_path)})["page-faults"] > 0

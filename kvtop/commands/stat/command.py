@@ -24,6 +24,7 @@ from kvtop.commands.stat.run import measure
 from kvtop.config import values
 from kvtop.config.options import JoinWithCommas
 from kvtop.config.settings import OPTIONS, UsageError, add_options, load
+from kvtop.config.units import MILLISECONDS
 from kvtop.linux.procfs import EVERY_PID
 from kvtop.model.events import TASK_CLOCK
 from kvtop.targets.attach import AttachError
@@ -107,7 +108,7 @@ def _plan(arguments: Namespace) -> Plan:
     command = arguments.program[1:] if arguments.program[:1] == ["--"] else arguments.program
     if arguments.program and not command:
         raise UsageError("expected a command after --: kvtop stat -- COMMAND ARGS.")
-    delay_ms = _parse("-D", arguments.delay, values.integer(0, 3_600_000))
+    delay_ms = _parse("-D", arguments.delay, values.integer(0, 3_600_000, MILLISECONDS))
     max_seconds = inf
     if arguments.duration is not None:
         max_seconds = _parse("--duration", arguments.duration, values.seconds(0.1, 1e7))

@@ -14,7 +14,7 @@ from kvtop.commands.stat.model import Count, Run
 from kvtop.model.events import TASK_CLOCK
 from kvtop.model.events.perf_names import RATIOS
 from kvtop.report.schemas import STAT
-from kvtop.util.formatting import integer_text, number, percent_text
+from kvtop.util.formatting import integer_text, number, percent_text, plural
 
 _VALUE_WIDTH = 18
 _RATE_UNITS = (("G", 1e9), ("M", 1e6), ("K", 1e3), ("", 1.0))
@@ -89,6 +89,8 @@ def format_table(target: str, runs: Sequence[Run], lists_runs: bool) -> str:
         lines.append("")
         for position, run in enumerate(runs, 1):
             lines.append(f"{run.seconds:{_VALUE_WIDTH}.6f} seconds in run {position}")
+    if repeats and (failed := sum(bool(run.exit_status) for run in runs)):
+        lines += ["", f"These means include {plural(failed, 'failed run')}."]
     if runs[0].note:
         lines += ["", f"These counts are the kernel's own. {runs[0].note}"]
     return "\n".join(lines) + "\n\n"

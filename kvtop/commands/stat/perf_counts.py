@@ -47,7 +47,8 @@ class PerfCounter:
             self._perf = subprocess.Popen(
                 args, 0, stdin=pipe, stdout=pipe, stderr=pipe, **child_options(args, graceful=True)
             )
-        except FileNotFoundError:
+        # A directory in PATH that this user cannot search turns ENOENT into EACCES.
+        except (FileNotFoundError, PermissionError):
             raise PerfError(PerfFailure(perf_missing(), FailureKind.NOT_INSTALLED)) from None
         try:
             self._tell("ping")
