@@ -276,6 +276,8 @@ def parse_condition(text: str) -> IncidentCondition:
     read = metric.read if above else metric.read_lowest
     if read is None:
         raise ValueError(f"{name} only works with >, as in '{name}>{limit:g}{unit}'")
+    if above and limit < 0:
+        raise ValueError(f"{text!r} would always be met, because {name} is never negative")
     if not above and limit <= 0:
         raise ValueError(f"{text!r} could never be met, because {name} is never negative")
     return IncidentCondition(text, read, name, above, limit * metric.units[unit], metric.causes)

@@ -370,3 +370,8 @@ def has_samples(directory: Path) -> bool:
 
 def test_the_systemd_unit_may_read_the_kernels_log() -> None:
     assert "DeviceAllow=/dev/kmsg r" in SYSTEMD_UNIT.read_text().splitlines()
+
+
+def test_a_condition_that_is_always_met_is_refused() -> None:
+    with pytest.raises(ValueError, match="would always be met"):
+        parse_condition("p99>-5ms")
