@@ -37,7 +37,7 @@ def remove_chance_links(index: BatchIndex, batch: RequestObservations) -> None:
         if not links:
             return
         for request, call in links:
-            index.unlink(request, call)
+            index.remove_link(request, call)
 
 
 def _chance_links(
