@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import gzip
+import os
 import shlex
 import shutil
 import subprocess
 import sys
 import time
-import uuid
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -44,7 +44,7 @@ def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def server() -> Iterator[Server]:
-    name = f"s{uuid.uuid4().hex}.py"
+    name = f"server_of_test_{os.getpid()}_main.py"
     Path(name).write_text(SERVER)
     with processes([sys.executable, name]) as (process,):
         yield Server(name, process.pid, int(read_line(process)))
@@ -85,7 +85,7 @@ def test_an_ambiguous_name_lists_a_command_for_each_service(
 
 @pytest.mark.live
 def test_a_part_of_a_name_is_only_suggested(server: Server) -> None:
-    assert f"kvtop {server.pid}  # " in refusal(server.name[:20])
+    assert f"kvtop {server.pid}  # " in refusal(server.name.removesuffix("_main.py") + "_")
 
 
 @pytest.mark.live

@@ -84,7 +84,8 @@ class Replay:
 
     @property
     def rate(self) -> str:
-        return number_in(widget_text(self.dashboard.throughput), r"([\d.,]+) (?:req|ops)/s")
+        pattern = r"([\d.,]+) (?:measurable req|req|ops)/s"
+        return number_in(widget_text(self.dashboard.throughput), pattern)
 
 
 def number_in(text: str, pattern: str) -> str:

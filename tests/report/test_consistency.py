@@ -179,5 +179,5 @@ async def test_all_outputs_agree(path: Path, capsys: pytest.CaptureFixture[str])
     assert shared >= 12
     headlines = [finding["headline"] for finding in rendered["--json"]["findings"]]
     diagnosis = rendered["report"].partition("## Diagnosis")[2].partition("\n## ")[0]
-    listed = re.findall(r"^\*\*(?:\d+\. )?(.*)\*\*$", diagnosis.replace("\\", ""), re.MULTILINE)
+    listed = re.findall(r"^\*\*(?:\d+\. )?(.*)\*\*$", re.sub(r"[\\`]", "", diagnosis), re.MULTILINE)
     assert listed == (headlines or [rendered["--json"]["summary"]["headline"]])

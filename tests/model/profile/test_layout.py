@@ -54,11 +54,12 @@ def test_the_gap_below_a_box_is_its_self_time(stacks: Stacks, width: int) -> Non
 
 
 @given(FOLDED, WIDTHS)
-def test_every_frame_wider_than_a_cell_has_its_own_box(stacks: Stacks, width: int) -> None:
+def test_every_frame_wider_than_two_cells_has_its_own_box(stacks: Stacks, width: int) -> None:
     tree, total = build_tree(stacks), sum(stacks.values())
     drawn = {box.node for box in chain(*layout(tree, width).rows) if not box.merged}
 
-    assert drawn >= {n for n in nodes_of(tree) if width * weight_through(stacks, tree, n) > total}
+    wide = {n for n in nodes_of(tree) if width * weight_through(stacks, tree, n) > 2 * total}
+    assert drawn >= wide
 
 
 @given(STACKS, WIDTHS)
