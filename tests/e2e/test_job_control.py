@@ -162,7 +162,7 @@ async def test_a_dashboard_in_the_background_runs_without_writing(tmp_path: Path
 async def test_kill_ends_a_stopped_kvtop_cleanly(by_key: bool, attach: str, tmp_path: Path) -> None:
     with open_shell(BASH, tmp_path) as shell:
         await shell.start(f"{attach} --record run.kvtop")
-        shell.foreground(r"\d+% +\d+%")  # There are samples.
+        shell.foreground(r"\d+% █")  # There are samples.
         if by_key:
             shell.keys("C-z")
         else:
