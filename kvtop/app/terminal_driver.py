@@ -22,7 +22,7 @@ from textual.drivers.linux_driver import LinuxDriver
 from typing_extensions import override
 
 from kvtop.linux.terminal import is_background_job, is_behind_foreground_sudo, is_in_foreground
-from kvtop.util.path_text import legacy_encoding
+from kvtop.util.ascii_fallback import terminal_encoding
 from kvtop.util.signals import IGNORED_AT_START
 
 _ESCAPE_DELAY_SECONDS = 0.025
@@ -168,7 +168,7 @@ class TerminalDriver(LinuxDriver):
     def run_input_thread(self) -> None:
         """Read terminal input, blocking instead of polling ten times a second as Textual does."""
         parser = XTermParser(self._debug)
-        decode = getincrementaldecoder(legacy_encoding() or "utf-8")("replace").decode
+        decode = getincrementaldecoder(terminal_encoding())("replace").decode
         may_be_pending = False
         while True:
             timeout = constants.ESCAPE_DELAY if may_be_pending else None

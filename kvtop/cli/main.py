@@ -45,7 +45,6 @@ class Subcommand(Struct, frozen=True):
     summary: str
     profiles: bool = False
     """Whether the subcommand's ``run`` must yield the CPU to a profiled target."""
-    needs: resources.Needs = resources.ANY_COMMAND
 
     def load(self) -> ModuleType:
         """Import the command's module."""
@@ -56,19 +55,12 @@ COMMANDS = {
     "record": Subcommand("record", "save a run to a file"),
     "stat": Subcommand("stat.command", "count a command's events, like perf stat"),
     "top": Subcommand("top", "show the machine or a process live, like perf top"),
-    "dump": Subcommand("dump.command", "print every thread's stack", needs=resources.PROFILING),
-    "watch": Subcommand(
-        "watch.command",
-        "record continuously, and save incidents",
-        profiles=True,
-        needs=resources.PROFILING,
-    ),
+    "dump": Subcommand("dump.command", "print every thread's stack"),
+    "watch": Subcommand("watch.command", "record continuously, and save incidents", profiles=True),
     "flame": Subcommand("flame", "write a profile as SVG, folded stacks, speedscope or pprof"),
     "report": Subcommand("report", "write a report as HTML or Markdown"),
     "diff": Subcommand("diff.command", "compare two runs"),
-    "doctor": Subcommand(
-        "doctor.command", "check that this machine can profile", needs=resources.TRIAL_RUN
-    ),
+    "doctor": Subcommand("doctor.command", "check that this machine can profile"),
     "kv": Subcommand("store.kv", "read and write the demo store"),
     "bench": Subcommand("store.bench.command", "benchmark the demo store"),
     "completion": Subcommand("completion", "print a completion script for bash, zsh or fish"),
@@ -85,7 +77,7 @@ FILE = "FILE"
 _ENTRY_POINTS = {
     **COMMANDS,
     **PROGRAMS,
-    FILE: Subcommand("open_file.command", "open a file", needs=resources.SCREEN),
+    FILE: Subcommand("open_file.command", "open a file"),
 }
 _COMMAND_LINES = "\n".join(f"  {name:<12}{entry.summary}" for name, entry in COMMANDS.items())
 SUMMARY = "Find out why a Linux program is slow."
@@ -294,7 +286,6 @@ def _run_on_target(argv: Sequence[str], perf_command: str | None = None) -> int:
         return _run_command(FILE, argv)
     arguments = targets.parse_with_target(parser, argv)
     resources.require_working_directory()
-    resources.require(resources.PROFILING)
     with _beside_a_target():
         return _profile(arguments, perf_command)
 
@@ -313,7 +304,6 @@ def _profile(arguments: argparse.Namespace, perf_command: str | None) -> int:
 
 
 def _run_command(name: str, argv: Sequence[str]) -> int:
-    resources.require(_ENTRY_POINTS[name].needs)
     with _beside_a_target() if _ENTRY_POINTS[name].profiles else nullcontext():
         module = _ENTRY_POINTS[name].load()
         takes_command = hasattr(module, "TAKES_COMMAND")

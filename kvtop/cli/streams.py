@@ -25,7 +25,6 @@ from kvtop.linux.output_files import (
 from kvtop.linux.terminal import is_background_job
 from kvtop.util import ascii_fallback
 from kvtop.util.formatting import plural
-from kvtop.util.path_text import legacy_encoding
 from kvtop.util.resources import explain_write_error
 from kvtop.util.sanitize import safe_text
 
@@ -123,10 +122,12 @@ def prepare() -> None:
             os.open(os.devnull, mode)  # open() returns the lowest free descriptor.
     if sys.stdin is None:
         sys.stdin = os.fdopen(0, closefd=False)
-    if legacy_encoding() and "PYTHONIOENCODING" not in os.environ:
+    if "PYTHONIOENCODING" not in os.environ:
         # UTF-8 mode is meant for paths only. The terminal still has the locale's encoding.
         for original in filter(None, (sys.__stdout__, sys.__stderr__)):
-            original.reconfigure(encoding=legacy_encoding(), errors=original.errors)
+            original.reconfigure(
+                encoding=ascii_fallback.terminal_encoding(), errors=original.errors
+            )
     if sys.stderr is None or sys.stderr is sys.__stderr__:
         sys.stderr = _wrap(_RawStderr(2, "w", closefd=False), sys.stderr, line_buffering=True)
     if sys.stdout is None or sys.stdout is sys.__stdout__:

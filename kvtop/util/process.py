@@ -55,9 +55,12 @@ def _command_in_utf8_mode(module: str, *options: str) -> list[str]:
 def restart_in_utf8_mode(program: str) -> None:
     """Replace this process with one that decodes paths as UTF-8, unless it does so already.
 
-    `kvtop.util.path_text` explains why. This uses ``-X utf8`` instead of PYTHONUTF8, because a
-    profiled command would inherit the variable. The new process calls this function too. It detects
-    the restart by the option ``-X program``, and sets its process name to ``program``.
+    perf prints a function's name, which is in UTF-8, and its path on one line. In UTF-8 mode,
+    `os.fsdecode` reads both without loss, and a recording is the same in every locale.
+
+    This uses ``-X utf8`` instead of PYTHONUTF8, because a profiled command would inherit the
+    variable. The new process calls this function too. It detects the restart by the option
+    ``-X program``, and sets its process name to ``program``.
     """
     if "program" in sys._xoptions:
         with suppress(OSError):

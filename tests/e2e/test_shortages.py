@@ -70,7 +70,7 @@ def assert_refused(result: subprocess.CompletedProcess[str], remedy: str) -> Non
     assert remedy in line
 
 
-@pytest.mark.parametrize("limit", ["-n 8", "-n 20", "-n 22", "-v 60000", "-v 200000", "-d 200000"])
+@pytest.mark.parametrize("limit", ["-n 8", "-n 12", "-n 20", "-v 60000", "-d 30000"])
 def test_a_limit_that_is_too_low_is_named(limit: str, attach: list[str]) -> None:
     result = run_after(f"ulimit {limit}", *KVTOP, *attach)
 
@@ -99,12 +99,12 @@ def test_a_limit_on_the_size_of_files_is_named(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-def test_the_demo_needs_more_files_than_attaching_does() -> None:
-    assert_refused(run_after("ulimit -n 48", *KVTOP, "--once"), "limit of 48 open files")
+def test_too_few_files_for_the_demo_are_named() -> None:
+    assert_refused(run_after("ulimit -n 24", *KVTOP, "--once"), "limit of open files")
 
 
 @needs_perf
-@pytest.mark.parametrize("files", [46, 48])
+@pytest.mark.parametrize("files", [38, 48])
 def test_a_few_dozen_files_are_enough_for_a_profile(files: int, attach: list[str]) -> None:
     result = run_after(f"ulimit -n {files}", *KVTOP, *attach)
 
@@ -170,11 +170,10 @@ def explanation_under_limit(kind: int, function: Callable[[], object], user: int
 @pytest.mark.parametrize(
     ("function", "expected"),
     [
-        (lambda: resources.require(resources.PROFILING), "can start only 0"),
         (lambda: threading.Thread().start(), "ulimit -u"),
         (lambda: subprocess.run(["true"]), "ulimit -u"),
     ],
-    ids=["check", "thread", "process"],
+    ids=["thread", "process"],
 )
 def test_too_few_threads_are_explained(function: Callable[[], object], expected: str) -> None:
     assert expected in explanation_under_limit(resource.RLIMIT_NPROC, function, NOBODY)

@@ -5,8 +5,11 @@ from __future__ import annotations
 import asyncio
 import resource
 import signal
+import subprocess
+import sys
 import time
 from contextlib import suppress
+from pathlib import Path
 
 import pytest
 
@@ -46,12 +49,28 @@ def test_reading_input_earns_memory() -> None:
 
 
 def test_limits_and_timer_are_restored() -> None:
-    before = resource.getrlimit(resource.RLIMIT_DATA), signal.getsignal(signal.SIGPROF)
+    kinds = resource.RLIMIT_DATA, resource.RLIMIT_CPU, resource.RLIMIT_CORE
+    before = list(map(resource.getrlimit, kinds)), signal.getsignal(signal.SIGPROF)
 
     budget.run_limited(lambda: budget.credit_read(1))
 
-    assert (resource.getrlimit(resource.RLIMIT_DATA), signal.getsignal(signal.SIGPROF)) == before
+    assert (list(map(resource.getrlimit, kinds)), signal.getsignal(signal.SIGPROF)) == before
     assert signal.getitimer(signal.ITIMER_PROF) == (0, 0)
+
+
+@pytest.mark.live
+def test_a_call_that_holds_the_gil_is_ended_without_a_core_file(tmp_path: Path) -> None:
+    code = (
+        "import resource; from kvtop.util import budget; budget.BASE_CPU_SECONDS = 0.05\n"
+        "_, hard = resource.getrlimit(resource.RLIMIT_CORE)\n"
+        "resource.setrlimit(resource.RLIMIT_CORE, (hard, hard))\n"
+        "budget.run_limited(lambda: sum(range(10**11)))"
+    )
+
+    result = subprocess.run([sys.executable, "-P", "-c", code], cwd=tmp_path, timeout=60)
+
+    assert result.returncode == -signal.SIGXCPU
+    assert list(tmp_path.iterdir()) == []
 
 
 @pytest.mark.live

@@ -23,8 +23,8 @@ from kvtop.linux.subprocesses import output_of
 from kvtop.linux.tools import find_tool
 from kvtop.symbols.dwarf import libdw
 from kvtop.symbols.elf import SYSTEM_DEBUG_FILES, ElfFile, read_object, system_debug_file
+from kvtop.util.ascii_fallback import terminal_encoding
 from kvtop.util.formatting import size_text
-from kvtop.util.path_text import legacy_encoding
 from kvtop.util.sanitize import safe_text
 
 _DEBUG_SYMBOLS = "debug symbols"
@@ -57,7 +57,7 @@ async def _environment_checks() -> list[Check]:
         check_source_lines(),
         *check_tools({name: find_tool(name) is not None for name in _TOOLS}),
         check_temporary_files(),
-        *check_terminal(os.environ, is_terminal, legacy_encoding() or "UTF-8", size),
+        *check_terminal(os.environ, is_terminal, terminal_encoding().upper(), size),
     ]
 
 

@@ -5,14 +5,15 @@ Everything comes from the process's memory map and memory. No file of the target
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Callable
+from contextlib import suppress
 from typing import NamedTuple
 
 from kvtop.linux.procfs import Memory
 from kvtop.runtimes.interface import LoadedProgram, UnsupportedRuntimeError
 from kvtop.runtimes.python.layout_table import LAYOUT_TABLE
-from kvtop.util.path_text import from_encoding
 
 Version = tuple[int, int]
 
@@ -125,7 +126,10 @@ class Interpreter(NamedTuple):
             return file
         name = memory.at(memory.number(self.file_encoding_pointer), _MAX_ENCODING_BYTES)
         encoding = _LEGACY_ENCODING.match(name)
-        return from_encoding(file, encoding[0].decode()) if encoding else file
+        with suppress(UnicodeError, LookupError):  # The target may name any codec.
+            if encoding:
+                return os.fsdecode(file.encode(encoding[0].decode(), "surrogateescape"))
+        return file
 
     def find_gil(self, memory: Memory) -> range:
         """Return the address range that contains the GIL's futexes."""
