@@ -26,11 +26,17 @@ from typing import NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvtop.analysis.command.time_breakdown import MIN_NOTABLE_SECONDS, InChildren, RunAccount
+from kvtop.analysis.command.time_breakdown import MIN_NOTABLE_SECONDS, RunAccount
 from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.analysis.functions.tables import program_functions
 from kvtop.analysis.outline.call_paths import is_call
-from kvtop.analysis.outline.model import IMPORTING, Outline, Part, walk
+from kvtop.analysis.outline.model import (
+    IMPORTING,
+    InChildren,
+    Outline,
+    Part,
+    walk,
+)
 from kvtop.analysis.outline.tree import MIN_SHARE_OF_CHAIN
 from kvtop.analysis.requests.slow_route import SlowRoute
 from kvtop.analysis.requests.stages import Phase
@@ -398,8 +404,8 @@ def _activity_clause(cause: Cause) -> Clause:
     """Return the clause that follows the time or percentage in a headline, such as "in parse"."""
     part, place, category, row = cause.part, cause.place, cause.part.category, cause.row
     route_name = cause.subject.route.name if cause.subject.route else ""
-    if category is not None and isinstance(category.about, InChildren):
-        return Clause(f"in {commands_text(category.about, MAX_COMMAND_LENGTH)}")
+    if isinstance(part.about, InChildren):
+        return Clause(f"in {commands_text(part.about, MAX_COMMAND_LENGTH)}")
     if cause.state is ThreadState.TRANSACTION and cause.database.blocked_sql not in (
         "",
         route_name,

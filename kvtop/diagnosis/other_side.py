@@ -25,9 +25,13 @@ import msgspec
 
 from kvtop.analysis.outline.call_paths import call_path
 from kvtop.analysis.outline.causes import causes, main_function
-from kvtop.analysis.outline.model import Outline, Part, TimeCategory
+from kvtop.analysis.outline.model import (
+    Outline,
+    Part,
+    ReasonOfRow,
+    TimeCategory,
+)
 from kvtop.analysis.requests.observed import UNNAMED_PROCESS
-from kvtop.analysis.requests.outline import ReasonOfRow
 from kvtop.analysis.requests.stages import STORE_PHASES, Phase
 from kvtop.analysis.requests.table import outlasts_one_sleep
 from kvtop.analysis.threads.lock_holders import holders_work
@@ -119,9 +123,9 @@ def _inside_of_row(cause: Cause) -> Clause | None:
     largest = max(known, key=lambda part: part.weight, default=None)
     if largest is None or largest.weight < MIN_SHARE_OF_OTHER_SIDE * weight:
         return None
-    if largest.category is None or not isinstance(largest.category.about, ReasonOfRow):
+    if not isinstance(largest.about, ReasonOfRow):
         return None
-    row, reason = largest.category.about
+    row, reason = largest.about
     if reason.is_between_calls or (reason.is_unexplained_call and row.hops and not reason.hops):
         return None  # The first clause already says which server is awaited.
     if reason.process == UNNAMED_PROCESS and largest.function is None:

@@ -26,7 +26,8 @@ from statistics import fmean
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvtop.analysis.command.time_breakdown import InChildren, RunAccount
+from kvtop.analysis.command.time_breakdown import RunAccount
+from kvtop.analysis.outline.model import InChildren
 from kvtop.analysis.wall_time.slices import majority, total_seconds
 from kvtop.diagnosis import limits
 from kvtop.diagnosis.causes.cause import Cause
@@ -209,11 +210,12 @@ def _bottleneck_of_run(run: RunAccount, cause: Cause, rule_log: RuleLog) -> _Bot
     it is CPU time with a hotspot or enough samples. Idle time and run-queue delay never qualify.
     There is no minimum duration, because the user has waited for the command in any case.
     """
-    about = cause.part.category.about if cause.part.category else None
     if cause.state is ThreadState.ON_CPU:
         is_named = cause.stands_out or run.was_sampled
     else:
-        is_named = cause.stands_out and (cause.has_function or isinstance(about, InChildren))
+        is_named = cause.stands_out and (
+            cause.has_function or isinstance(cause.part.about, InChildren)
+        )
     rule = _label_rule_of(cause, rule_log) if cause.stands_out or is_named else None
     is_explained = rule is not None or (is_named and not cause.is_unexplained)
     is_active = cause.state.is_active and cause.state is not ThreadState.RUNNABLE

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvtop.analysis.functions.app_frames import AppFunction, app_functions
+from kvtop.analysis.functions.app_frames import AppFunction
+from kvtop.analysis.outline.call_paths import app_functions
 from kvtop.analysis.profiles import profile_of
 from kvtop.model.events import (
     ON_CPU,
@@ -15,6 +16,7 @@ from kvtop.model.events import (
     ThreadStart,
 )
 from kvtop.model.profile import model
+from kvtop.model.profile.code_origin import CodeOrigin, code_origin
 from kvtop.model.profile.frames import Frame, FrameKind, make_frame, short_file_name
 from kvtop.model.profile.ring import SampleRing
 from kvtop.model.profile.stacks import StackTable
@@ -74,7 +76,12 @@ class Profile:
 
     @property
     def functions(self) -> list[AppFunction]:
-        return app_functions(self.table, self.merged.counts)
+        """The blamed functions and their callers, without entry points that only call others."""
+        return [
+            function
+            for function in app_functions(self.table, self.merged.counts)
+            if function.samples or code_origin(function.frame) is not CodeOrigin.ENTRY_POINT
+        ]
 
     @property
     def shares(self) -> dict[str, tuple[int, int]]:

@@ -12,7 +12,7 @@ from functools import cached_property
 from msgspec import Struct
 
 from kvtop.analysis.outline.causes import causes
-from kvtop.analysis.outline.model import Outline, Part
+from kvtop.analysis.outline.model import InChildren, Outline, Part
 from kvtop.model.events import ThreadState
 
 MIN_NOTABLE_SECONDS = 0.03
@@ -21,22 +21,6 @@ and has hardly any samples."""
 MIN_SAMPLES_TO_CALL_SPREAD = 20
 """The number of samples needed to report that no function dominates. With fewer, a dominant
 function could be missed by chance."""
-
-
-class InChildren(Struct, frozen=True):
-    """The time spent in a child command, or in several with the same program and options."""
-
-    seconds: float
-    """How long the run waited for the child commands."""
-    command: str
-    """The command line of the child command that the run waited for the longest."""
-    spans: tuple[tuple[float, float], ...]
-    """When each command started and ended, in seconds since the start of the run."""
-
-    @property
-    def lifetime_seconds(self) -> float:
-        """How long the commands ran in total, whether or not the run was waiting for them."""
-        return sum(end - start for start, end in self.spans)
 
 
 class RunAccount(Struct, frozen=True, dict=True):

@@ -25,7 +25,16 @@ from typing import NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvtop.analysis.outline.model import Outline, Part, Portion, TimeCategory, shown, spread_over
+from kvtop.analysis.outline.model import (
+    Outline,
+    Part,
+    Portion,
+    ReasonOfRow,
+    Statement,
+    TimeCategory,
+    shown,
+    spread_over,
+)
 from kvtop.analysis.outline.tree import as_one_part, outline_by_category
 from kvtop.analysis.requests.functions import MAX_MINOR_SHARE, application_path
 from kvtop.analysis.requests.routes import Route, Traffic
@@ -40,23 +49,6 @@ _MAX_STATEMENTS = 20
 """How many of the most time-consuming SQL statements are examined. Each requires building a latency
 table."""
 _TimesByStack = Mapping[int | None, Times]
-
-
-class ReasonOfRow(NamedTuple):
-    """Identifies an outline node that shows one activity of an awaited thread or server.
-
-    ``row`` is the row of the latency breakdown in which the requests wait, and ``reason`` is the
-    activity.
-    """
-
-    row: Row
-    reason: Reason
-
-
-class Statement(NamedTuple):
-    """The key of an outline node that represents one SQL statement."""
-
-    text: str
 
 
 class TaskWaits(NamedTuple):
@@ -265,7 +257,7 @@ def described_state(part: Part) -> ThreadState | None:
     For "the worker is waiting for postgres", this is the worker's state, whatever postgres is
     doing.
     """
-    match part.category.about if part.category else None:
+    match part.about:
         case ReasonOfRow(_, reason) if reason.hops:
             return ThreadState.UPSTREAM
         case Row() as row if not row.hops:

@@ -11,8 +11,8 @@ from functools import cached_property
 
 from msgspec import Struct
 
-from kvtop.analysis.command.time_breakdown import InChildren
 from kvtop.analysis.functions.native_work import GARBAGE_COLLECTION, share_of
+from kvtop.analysis.outline.model import InChildren
 from kvtop.analysis.wall_time.slices import Slice, waiter_count
 from kvtop.diagnosis.decision_table import ratio
 from kvtop.diagnosis.metrics import ProgramMetrics

@@ -13,8 +13,8 @@ from functools import cached_property
 
 from msgspec import Struct
 
-from kvtop.analysis.outline.model import Part
-from kvtop.analysis.requests.outline import Statement, blocked_statements, typical_lock_wait
+from kvtop.analysis.outline.model import Part, Statement
+from kvtop.analysis.requests.outline import blocked_statements, typical_lock_wait
 from kvtop.analysis.requests.routes import Route, Traffic
 from kvtop.analysis.requests.table import Row
 from kvtop.diagnosis.metrics import ProgramMetrics
@@ -57,11 +57,11 @@ class CauseDatabase(Struct, frozen=True, dict=True):
     @cached_property
     def blocked_statement(self) -> Route | None:
         """The traced SQL statement that is the cause, or else the one that was blocked longest."""
-        traffic, category = self.traffic, self.part.category
+        traffic, about = self.traffic, self.part.about
         if traffic is None:
             return None
-        if category is not None and isinstance(category.about, Statement):
-            return traffic.route(category.about.text)
+        if isinstance(about, Statement):
+            return traffic.route(about.text)
         return traffic.route(next(iter(blocked_statements(traffic)), ""))
 
     @cached_property

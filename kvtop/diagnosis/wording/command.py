@@ -5,7 +5,7 @@ Headlines and the rows below them use texts such as ``120 commands like gcc … 
 
 from __future__ import annotations
 
-from kvtop.analysis.command.time_breakdown import InChildren
+from kvtop.analysis.outline.model import InChildren
 from kvtop.util.sanitize import safe_text
 
 MAX_COMMAND_LENGTH = 56

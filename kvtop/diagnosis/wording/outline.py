@@ -25,7 +25,6 @@ from itertools import groupby, takewhile
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvtop.analysis.command.time_breakdown import InChildren
 from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.analysis.outline.call_paths import (
     is_application,
@@ -41,14 +40,17 @@ from kvtop.analysis.outline.model import (
     COMPUTING,
     DELAYED_BY_KVTOP,
     IMPORTING,
+    InChildren,
     Outline,
     Part,
+    ReasonOfRow,
+    Statement,
     TimeCategory,
     shown,
     walk,
 )
 from kvtop.analysis.outline.tree import MIN_SHARE_OF_PART
-from kvtop.analysis.requests.outline import ReasonOfRow, Statement, described_state
+from kvtop.analysis.requests.outline import described_state
 from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import Row
 from kvtop.diagnosis.model import OutlineRow
@@ -73,7 +75,6 @@ _MAX_FUNCTIONS_IN_CHAIN = 12
 """Maximum number of functions that `_whole_chain` returns, which is about four printed lines. A
 longer chain loses its outermost callers.
 """
-_STATES_WITHOUT_FUNCTION = ThreadState.RUNNABLE, ThreadState.UNOBSERVED
 
 Locate = Callable[[AppFunction, Mapping[int, int]], AppFunction]
 """A callable that fills in a function's source line, given weights by stack ID."""
@@ -102,7 +103,8 @@ class OutlineWriter(Struct, frozen=True):
         working = [
             part
             for part in parts
-            if part.state not in _STATES_WITHOUT_FUNCTION and part.category != COLLECTING_GARBAGE
+            if (part.state is None or part.state.has_function)
+            and part.category != COLLECTING_GARBAGE
         ]
         only_computes = all(part.category == COMPUTING and part.chain for part in working)
         # If all work is computing, "on CPU in" before each function would say nothing.
@@ -223,15 +225,14 @@ class OutlineWriter(Struct, frozen=True):
             return "importing modules", ": "
         if category.state is ThreadState.ON_CPU:
             return "on CPU", " in "
-        return waiting_text(category.state, str(category.about or "")), " in "
+        return waiting_text(category.state, category.about or ""), " in "
 
 
 def without_ambiguous_line(part: Part, function: AppFunction) -> AppFunction:
     """Return ``function``, without its line if the time in ``part`` comes from several lines."""
     if _children_with_own_lines(part) and function.frame == part.chain[-1].frame:
         return function._replace(line=0)
-    about = part.category.about if part.category else None
-    is_spread = isinstance(about, Row) and function.frame in about.on_several_lines
+    is_spread = isinstance(part.about, Row) and function.frame in part.about.on_several_lines
     return function._replace(line=0) if is_spread else function
 
 

@@ -115,6 +115,11 @@ class ThreadState(StrEnum):
         """Whether the thread is known to work, or to wait for something that delays its work."""
         return self not in _INACTIVE_STATES
 
+    @property
+    def has_function(self) -> bool:
+        """Whether the function that a thread is in can be to blame for its time in this state."""
+        return self not in (ThreadState.RUNNABLE, ThreadState.STOPPED, ThreadState.UNOBSERVED)
+
 
 _INACTIVE_STATES = frozenset((ThreadState.IDLE, ThreadState.STOPPED, ThreadState.UNOBSERVED))
 

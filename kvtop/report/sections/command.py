@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from math import ceil
 
-from kvtop.analysis.command.time_breakdown import InChildren, RunAccount
+from kvtop.analysis.command.time_breakdown import RunAccount
+from kvtop.analysis.outline.model import InChildren
 from kvtop.diagnosis.wording.command import MAX_COMMAND_LENGTH, commands_text
 from kvtop.report.blocks import Block, Table, code_columns, text_columns
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.analysis.functions.app_frames import reduced_frames
+from kvtop.analysis.outline.causes import main_function
+from kvtop.analysis.wall_time.stack_traits import inspect_stack
 from tests.analysis.profiles import Profile, python
 
 STDLIB = "/usr/lib/python3.13"
@@ -89,10 +90,17 @@ def test_a_program_that_is_an_installed_package_has_named_functions() -> None:
     assert profile.shares == {"format_file": (100, 100)}
 
 
-def test_entry_points_stay_in_reduced_stacks_but_are_not_listed_as_functions() -> None:
+def test_an_entry_point_is_not_blamed_for_the_function_that_it_calls() -> None:
     profile = Profile()
     profile.add_perf(3, python("<module>"), python("main"), python("build"), "memmove libc.so.6")
-    (stack,) = profile.perf.stack_counts()
-    names = [frame.symbol for frame in reduced_frames(profile.table, stack)]
-    assert names == ["<module>", "main", "build"]
     assert profile.shares == {"build": (100, 100)}
+
+
+def test_tables_waits_and_outlines_blame_a_package_rather_than_the_standard_library() -> None:
+    frames = python("lex", f"{SITE_PACKAGES}/black/a.py"), python("sub", f"{STDLIB}/re/a.py")
+    profile = Profile()
+    profile.add_perf(1, *frames)
+
+    assert profile.shares == {"lex": (100, 100)}
+    assert inspect_stack(frames, lambda frame: None).function == frames[0]
+    assert main_function(profile.table, profile.merged.counts).symbol == "lex"

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.analysis.functions.app_frames import AppFunction, app_functions
+from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.analysis.functions.source_locations import SourceLocator
+from kvtop.analysis.outline.call_paths import app_functions
 from kvtop.analysis.wall_time.wrappers import with_wrappers_marked
 from kvtop.model.events import SampleBatch, StackSample
 from kvtop.model.profile.frames import Frame, FrameKind

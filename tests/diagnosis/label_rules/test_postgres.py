@@ -8,7 +8,8 @@ import pytest
 
 from kvtop.analysis.functions.native_work import SORTING_ROWS, TABLE_SCAN, TEMPORARY_FILES, Activity
 from kvtop.analysis.outline import model
-from kvtop.analysis.requests.outline import Statement, blocked_statements, by_statement
+from kvtop.analysis.outline.model import Statement
+from kvtop.analysis.requests.outline import blocked_statements, by_statement
 from kvtop.analysis.requests.routes import measure_traffic
 from kvtop.model.events import KernelState, ThreadState
 from tests.diagnosis.scenario import (
