@@ -13,7 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from kvtop.cli.main import main
-from kvtop.commands.stat.model import Count, Run
+from kvtop.commands.stat.model import Count, Measurement
 from kvtop.commands.stat.output import format_table
 from kvtop.linux.permissions import read_paranoid
 from kvtop.report.schemas import STAT
@@ -39,7 +39,7 @@ def stat_totals(*argv, **options):
 
 
 def run_of(counts, seconds=2.0):
-    return Run(counts, seconds, 0.75, 0.25, exit_status=0, is_interrupted=False, note="")
+    return Measurement(counts, seconds, 0.75, 0.25, exit_status=0, is_interrupted=False, note="")
 
 
 def table_rows(*runs):

@@ -17,7 +17,7 @@ from kvtop.cli.streams import STDOUT, open_stdout_substitute
 from kvtop.cli.targets import require_services
 from kvtop.collectors.perf.errors import counts_topdown
 from kvtop.collectors.perf.events import default_events, split_events, with_restricted_members
-from kvtop.commands.stat.model import Plan, Run
+from kvtop.commands.stat.model import Measurement, StatOptions
 from kvtop.commands.stat.output import exit_status, format_json, format_table
 from kvtop.commands.stat.perf_counts import PerfError
 from kvtop.commands.stat.run import measure
@@ -82,13 +82,13 @@ def run(arguments: Namespace) -> int:
     redact.set_enabled(not arguments.no_redact)
     repeats = _parse("-r", arguments.repeat, values.integer(1, _MAX_REPEATS))
     try:
-        plan = _plan(arguments)
-        if repeats > 1 and not plan.command and plan.max_seconds == inf:
+        options = _read_options(arguments)
+        if repeats > 1 and not options.command and options.max_seconds == inf:
             raise UsageError("-r needs a command, or --duration.")
-        with _open_output(arguments, plan) as output:
-            runs, status = _repeat(plan, repeats)
+        with _open_output(arguments, options) as output:
+            runs, status = _repeat(options, repeats)
             formatter = format_json if arguments.json else format_table
-            output.write(formatter(_describe(plan), runs, arguments.full))
+            output.write(formatter(_describe(options), runs, arguments.full))
     except AttachError as error:
         raise UsageError(f"{error}.") from None
     except PerfError as error:
@@ -104,7 +104,7 @@ def _parse(flag: str, text: str, parse: Callable[[str], _Value]) -> _Value:
         raise UsageError(f"{flag} {text!r}: {error}.") from None
 
 
-def _plan(arguments: Namespace) -> Plan:
+def _read_options(arguments: Namespace) -> StatOptions:
     command = arguments.program[1:] if arguments.program[:1] == ["--"] else arguments.program
     if arguments.program and not command:
         raise UsageError("expected a command after --: kvtop stat -- COMMAND ARGS.")
@@ -117,7 +117,7 @@ def _plan(arguments: Namespace) -> Plan:
         raise UsageError("-a counts the whole machine; remove it, or the other target.")
     if arguments.is_machine or not (pids or command):
         pids = (EVERY_PID,)
-    return Plan(
+    return StatOptions(
         _events(arguments.events),
         tuple(command),
         pids,
@@ -151,30 +151,31 @@ def _warn(message: str) -> None:
     print(f"kvtop: {message}", file=sys.stderr)
 
 
-def _open_output(arguments: Namespace, plan: Plan) -> AbstractContextManager[TextIO]:
+def _open_output(arguments: Namespace, options: StatOptions) -> AbstractContextManager[TextIO]:
     """Open the result's destination. A counted command has standard output to itself."""
     path = arguments.output
     if path is None or path == Path(STDOUT):
-        return nullcontext(sys.stdout if path or arguments.json or plan.pids else sys.stderr)
+        return nullcontext(sys.stdout if path or arguments.json or options.pids else sys.stderr)
     if path.suffix == ".kvtop":
         raise UsageError(f"kvtop stat makes no recording; use kvtop record -o {path}.")
-    streams = ("/dev/stdout", "/dev/stderr") if plan.command else ()  # The command writes to them.
-    check_outputs([Output("-o", path)], command=(*plan.command, *streams))
+    # The command writes to these streams.
+    streams = ("/dev/stdout", "/dev/stderr") if options.command else ()
+    check_outputs([Output("-o", path)], command=(*options.command, *streams))
     try:
         return open_stdout_substitute(path)
     except OSError as error:
         raise UsageError(f"-o {path}: {error.strerror}.") from None
 
 
-def _repeat(plan: Plan, repeats: int) -> tuple[list[Run], int]:
+def _repeat(options: StatOptions, repeats: int) -> tuple[list[Measurement], int]:
     """Return the runs and the exit status.
 
     An interrupted run is left out if there are whole ones, because it would distort their mean.
     """
-    runs = [measure(plan)]
+    runs = [measure(options)]
     try:
         while len(runs) < repeats and not runs[0].is_interrupted:
-            if (latest := measure(plan)).is_interrupted:
+            if (latest := measure(options)).is_interrupted:
                 return runs, latest.exit_status
             runs.append(latest)
     except KeyboardInterrupt:
@@ -182,10 +183,10 @@ def _repeat(plan: Plan, repeats: int) -> tuple[list[Run], int]:
     return runs, exit_status(runs)
 
 
-def _describe(plan: Plan) -> str:
-    if not plan.pids:
-        return f"'{safe_text(redact.command_line(plan.command), _MAX_TARGET_LENGTH)}'"
-    first, *others = plan.pids
+def _describe(options: StatOptions) -> str:
+    if not options.pids:
+        return f"'{safe_text(redact.command_line(options.command), _MAX_TARGET_LENGTH)}'"
+    first, *others = options.pids
     if first == EVERY_PID:
         return "the whole machine"
     more = f" and {plural(len(others), 'other process', 'other processes')}" if others else ""

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from msgspec import Struct
 
 
-class Plan(Struct, frozen=True):
+class StatOptions(Struct, frozen=True):
     """What to count, and for how long."""
 
     events: tuple[str, ...]
@@ -36,7 +36,7 @@ class Count(Struct, frozen=True):
     is_lower_bound: bool = False
 
 
-class Run(Struct, frozen=True):
+class Measurement(Struct, frozen=True):
     """The result of one run."""
 
     counts: Mapping[str, Count]

@@ -10,7 +10,7 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvtop.commands.stat.model import Count, Run
+from kvtop.commands.stat.model import Count, Measurement
 from kvtop.model.events import TASK_CLOCK
 from kvtop.model.events.perf_names import RATIOS
 from kvtop.report.schemas import STAT
@@ -48,7 +48,7 @@ def _mean(values: Sequence[float]) -> _Mean:
     return _Mean(mean, sqrt(variance / runs) / mean if mean else 0.0)
 
 
-def _totals(runs: Sequence[Run]) -> dict[str, _Total]:
+def _totals(runs: Sequence[Measurement]) -> dict[str, _Total]:
     totals = {}
     for event, first in runs[0].counts.items():
         counts = [run.counts[event] for run in runs if event in run.counts]
@@ -67,7 +67,7 @@ def _totals(runs: Sequence[Run]) -> dict[str, _Total]:
     return totals
 
 
-def _cpu_times(runs: Sequence[Run]) -> dict[str, float | None]:
+def _cpu_times(runs: Sequence[Measurement]) -> dict[str, float | None]:
     times = {
         "user": [run.user_seconds for run in runs if run.user_seconds is not None],
         "sys": [run.system_seconds for run in runs if run.system_seconds is not None],
@@ -75,7 +75,7 @@ def _cpu_times(runs: Sequence[Run]) -> dict[str, float | None]:
     return {name: _mean(values).value if values else None for name, values in times.items()}
 
 
-def format_table(target: str, runs: Sequence[Run], lists_runs: bool) -> str:
+def format_table(target: str, runs: Sequence[Measurement], lists_runs: bool) -> str:
     """Return the mean counts and their rates. ``lists_runs`` adds the time of each run."""
     repeats = f" ({len(runs):,} runs)" if len(runs) > 1 else ""
     elapsed = _mean([run.seconds for run in runs])
@@ -142,7 +142,7 @@ def _error(error: float | None) -> str:
     return "" if error is None else f"  ( +- {percent_text(error, 2):>6} )"
 
 
-def format_json(target: str, runs: Sequence[Run], lists_runs: bool) -> str:
+def format_json(target: str, runs: Sequence[Measurement], lists_runs: bool) -> str:
     """Return the mean counts as one line of JSON. ``lists_runs`` adds the counts of each run."""
     content = {"target": target, "repeats": len(runs), "note": runs[0].note or None, **_keys(runs)}
     if lists_runs:
@@ -150,7 +150,7 @@ def format_json(target: str, runs: Sequence[Run], lists_runs: bool) -> str:
     return json.dumps(STAT.document(content, lists_runs)) + "\n"
 
 
-def _keys(runs: Sequence[Run]) -> dict[str, Any]:
+def _keys(runs: Sequence[Measurement]) -> dict[str, Any]:
     totals, cpu_times = _totals(runs), _cpu_times(runs)
     elapsed = _mean([run.seconds for run in runs])
     return {
@@ -173,6 +173,6 @@ def _keys(runs: Sequence[Run]) -> dict[str, Any]:
     }
 
 
-def exit_status(runs: Sequence[Run]) -> int:
+def exit_status(runs: Sequence[Measurement]) -> int:
     """Return the exit status of the first run that failed, or 0."""
     return next(filter(None, (run.exit_status for run in runs)), 0)

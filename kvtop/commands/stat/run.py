@@ -14,7 +14,7 @@ from kvtop.collectors.perf.errors import FailureKind
 from kvtop.collectors.perf.events import check_counting, single_events
 from kvtop.commands.stat.held_command import HeldCommand
 from kvtop.commands.stat.kernel_counts import MachineCounter, ProcessCounter, usage_counts
-from kvtop.commands.stat.model import Count, Plan, Run
+from kvtop.commands.stat.model import Count, Measurement, StatOptions
 from kvtop.commands.stat.perf_counts import PerfCounter, PerfError
 from kvtop.config.settings import UsageError
 from kvtop.linux.permissions import may_sample_kernel, perf_errno
@@ -35,21 +35,21 @@ _ATTACH_ATTEMPTS = 5
 """perf fails if a thread exits while it attaches, so it gets several attempts."""
 
 
-def measure(plan: Plan) -> Run:
+def measure(options: StatOptions) -> Measurement:
     """Count the events of one run. Raises UsageError, AttachError or PerfError."""
     with ExitStack() as stack:
         command = None
-        if plan.command:
-            command = stack.enter_context(HeldCommand(plan.command, plan.stdout_to_stderr))
-        counted_command = None if plan.pids else command
-        pids = (counted_command.pid,) if counted_command else plan.pids
-        perf, note = _attach_perf(plan, pids)
+        if options.command:
+            command = stack.enter_context(HeldCommand(options.command, options.stdout_to_stderr))
+        counted_command = None if options.pids else command
+        pids = (counted_command.pid,) if counted_command else options.pids
+        perf, note = _attach_perf(options, pids)
         if perf is not None:
             stack.enter_context(perf)
-        waiter = stack.enter_context(_waiting_for(command, plan.pids))
-        if plan.delay_seconds:
+        waiter = stack.enter_context(_waiting_for(command, options.pids))
+        if options.delay_seconds:
             waiter.start_command()
-            waiter.wait(plan.delay_seconds)
+            waiter.wait(options.delay_seconds)
             if waiter.has_ended():
                 raise UsageError("the run ended before the delay of -D, so nothing was counted.")
             counted_command = None  # Its resource usage includes the delay.
@@ -63,7 +63,7 @@ def measure(plan: Plan) -> Run:
             perf.start()
         began_at = time.monotonic()
         waiter.start_command()
-        waiter.wait(plan.max_seconds, kernel.poll if kernel else None)
+        waiter.wait(options.max_seconds, kernel.poll if kernel else None)
         is_cut_short = counted_command is not None and waiter.stop_command()
         seconds = time.monotonic() - began_at
 
@@ -83,8 +83,8 @@ def measure(plan: Plan) -> Run:
         if command and command.fatal_signal and not (is_cut_short or waiter.stop_signal):
             name = signal_name(command.fatal_signal)
             print(f"kvtop: the command was killed by {name}.", file=sys.stderr)
-        return Run(
-            _combined(plan.events, from_perf, from_kernel),
+        return Measurement(
+            _combined(options.events, from_perf, from_kernel),
             seconds,
             user_seconds,
             system_seconds,
@@ -94,11 +94,11 @@ def measure(plan: Plan) -> Run:
         )
 
 
-def _attach_perf(plan: Plan, pids: Sequence[int]) -> tuple[PerfCounter | None, str]:
+def _attach_perf(options: StatOptions, pids: Sequence[int]) -> tuple[PerfCounter | None, str]:
     """Return an attached perf, or else None and the reason that this user cannot use perf here."""
     for _ in range(_ATTACH_ATTEMPTS):
         try:
-            return PerfCounter(plan.events, pids), ""
+            return PerfCounter(options.events, pids), ""
         except PerfError as error:
             failure = error.failure
         running = tuple(filter(process_exists, pids))
@@ -110,7 +110,7 @@ def _attach_perf(plan: Plan, pids: Sequence[int]) -> tuple[PerfCounter | None, s
     is_forbidden = failure.kind is FailureKind.NOT_PERMITTED and (perf_errno() or EVERY_PID in pids)
     if failure.kind is FailureKind.NOT_INSTALLED or is_forbidden:
         return None, failure.message
-    if problem := asyncio.run(check_counting(",".join(plan.events))):
+    if problem := asyncio.run(check_counting(",".join(options.events))):
         raise UsageError(problem)
     raise PerfError(failure)
 
