@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 
 from kvtop.collectors.perf.errors import PerfFailure
 from kvtop.linux.procfs import can_be_sampled
@@ -45,6 +45,10 @@ class RestartingCollector(StatusReporter):
         if not set(pids) <= set(self._pids):
             self._changed.set()
         self._pids = tuple(pids)
+
+    def add_inherited(self, pids: Iterable[int]) -> None:
+        """Add child processes that perf has followed by itself, so that it need not restart."""
+        self._pids = tuple(dict.fromkeys((*self._pids, *pids)))
 
     async def _until_changed(self) -> None:
         await self._changed.wait()

@@ -73,7 +73,7 @@ class BlockIo(TracepointCollector):
                 device, sector, size, rwbs, comm = self._issue.unpack_from(raw)
                 key = _Key(device, operation(_c_string(rwbs)), safe_name(_c_string(comm)))
                 if len(self._totals) >= _MAX_ROWS:
-                    key = replace(key, comm="(others)")
+                    key = self.coarser(key)
                 totals = self._totals.totals_for(key)
                 totals.add(None)
                 totals.size += size
@@ -91,6 +91,10 @@ class BlockIo(TracepointCollector):
         totals.add_duration(duration_ns)
         if error:
             totals.breakdown[-error] += 1
+
+    def coarser(self, key: _Key) -> _Key:
+        """Return a key without the command."""
+        return replace(key, comm="(others)")
 
     def rows(self) -> tuple[BlockRow, ...]:
         """Return one row per device, operation and command."""

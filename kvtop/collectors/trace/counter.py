@@ -56,6 +56,11 @@ class SyscallCounter:
         self._counted: tuple[_Reading, _Reading] | None = None
         self._task = asyncio.create_task(self._count_now_and_then())
 
+    @property
+    def has_counted(self) -> bool:
+        """Whether the first count is complete."""
+        return self._counted is not None
+
     def read_rate(self) -> float | None:
         """Return the recent calls per second, or None if that is unknown."""
         previous, self._previous = self._previous, self._read()

@@ -2,8 +2,11 @@
 
 The stack is taken when a wait starts. The caller is the innermost function that is not part of the
 lock itself, such as ``handle`` in ``main > handle > pthread_mutex_lock > futex_wait``. When waits
-are frequent, their starts are duty-cycled. Their ends are always recorded, so that long waits are
+are frequent, their starts are duty-cycled. Their ends are still recorded, so that long waits are
 timed too. `LockWaits` joins the two.
+
+In a flood, the ends are duty-cycled too, and the few traced waits only say which callers wait. A
+`SyscallCounter` then gives the number of waits for futexes, and a `FutexTimer` their time.
 """
 
 from __future__ import annotations
@@ -21,8 +24,10 @@ from kvtop.collectors.perf.script.parser import ScriptParser
 from kvtop.collectors.perf.script.source_frames import SourceFrames
 from kvtop.collectors.perf.script.unwinding import choose_call_graph
 from kvtop.collectors.perf.stream import Stream
+from kvtop.collectors.perf.trace import TraceStream
 from kvtop.collectors.trace.base import RollingTotals, TraceCollector
 from kvtop.collectors.trace.counter import SyscallCounter
+from kvtop.collectors.trace.futex_timer import ENTER, EXIT, FutexTimer
 from kvtop.collectors.trace.lock_waits import FUTEX, MUTEX_FUTEX, LockPoint, LockWaits, split_period
 from kvtop.collectors.trace.tracepoints import TracepointError, TracepointFormat, read_formats
 from kvtop.model.events import StackSample
@@ -32,7 +37,6 @@ from kvtop.model.profile.frames import UNKNOWN_SYMBOL, Frame, FrameKind
 from kvtop.model.profile.stacks import StackTable
 
 _BEGIN, _END = "lock:contention_begin", "lock:contention_end"
-_ENTER, _EXIT = "syscalls:sys_enter_futex", "syscalls:sys_exit_futex"
 _MAX_DWARF_STACKS, _MAX_FP_STACKS = 250, 3000
 """How many lock waits per second are recorded with DWARF or frame-pointer stacks. A DWARF stack
 costs the target about 0.1 ms."""
@@ -59,7 +63,7 @@ class Locks(TraceCollector):
     """Aggregates lock waits by kind of lock, caller and thread name."""
 
     TOOL = TraceView.LOCKS
-    EVENTS: ClassVar[tuple[str, ...]] = (_ENTER, _EXIT)
+    EVENTS: ClassVar[tuple[str, ...]] = (ENTER, EXIT)
     _totals: RollingTotals[_Key]
 
     def __init__(
@@ -76,14 +80,17 @@ class Locks(TraceCollector):
         self._call_graph = call_graph
         self._sources = sources
         self._points: dict[int, LockPoint] = {}
+        self._futex_timer: FutexTimer | None = None
+        self._timing: TraceStream | None = None
 
     def prepare(self, formats: dict[str, TracepointFormat]) -> None:
         """Look up the futex tracepoints, and those for kernel locks if this kernel has them."""
-        arguments = formats[_ENTER].reader("uaddr", "op", "val", "utime")
-        self._enter_id = formats[_ENTER].id
+        arguments = formats[ENTER].reader("uaddr", "op", "val", "utime")
+        self._enter_id = formats[ENTER].id
+        self._futex_timer = FutexTimer(formats[ENTER], _WAIT_OPCODES)
         self._points = {
-            formats[_ENTER].id: LockPoint(True, arguments, is_futex=True),
-            formats[_EXIT].id: LockPoint(False, None, is_futex=True),
+            formats[ENTER].id: LockPoint(True, arguments, is_futex=True),
+            formats[EXIT].id: LockPoint(False, None, is_futex=True),
         }
         try:
             kernel = read_formats((_BEGIN, _END))
@@ -105,6 +112,39 @@ class Locks(TraceCollector):
         """Count the waits for futexes."""
         return SyscallCounter(self._enter_id, pids, _FILTER)
 
+    @property
+    def child_pids(self) -> tuple[int, ...]:
+        """The PIDs of the running perf processes."""
+        return (*super().child_pids, *(self._timing.pids if self._timing else ()))
+
+    async def measure_flood(self, pids: tuple[int, ...]) -> None:
+        """Time the waits for futexes with a second perf, which takes no stacks."""
+        assert self._futex_timer is not None
+        self._timing = self._futex_timer.record(pids)
+        try:
+            await self._timing.run()
+        finally:
+            self._timing = None
+
+    def can_correct_slice(self) -> bool:
+        """Return whether the waits have been counted and, in a flood, timed."""
+        is_timed = self._timing is None or self._waiting_threads is not None
+        return is_timed and super().can_correct_slice()
+
+    @property
+    def _waiting_threads(self) -> float | None:
+        return self._futex_timer.waiting_threads if self._futex_timer and self._timing else None
+
+    def end_slice(self, seconds_recorded: float, seconds: float) -> None:
+        """End a time slice. In a flood, divide the measured waiting time among the futexes."""
+        threads = self._waiting_threads
+        rows = [totals for key, totals in self._totals.items() if key.kind in _FUTEX_KINDS]
+        if threads is not None and (traced := sum(totals.total for totals in rows)):
+            for totals in rows:
+                totals.timed = totals.count
+                totals.total = round(1e9 * threads * seconds_recorded * totals.total / traced)
+        super().end_slice(seconds_recorded, seconds)
+
     def scale_slice(self, calls: float) -> None:
         """Scale the rows of futexes so that they add up to ``calls``."""
         rows = [totals for key, totals in self._totals.items() if key.kind in _FUTEX_KINDS]
@@ -112,10 +152,14 @@ class Locks(TraceCollector):
             for key, earlier in self._totals.sums().items():
                 if key.kind in _FUTEX_KINDS:
                     rows.append(self._totals.totals_for(key))
-                    rows[-1].count = earlier.count
+                    rows[-1].merge(earlier, scale=1)
         if traced := sum(totals.count for totals in rows):
             for totals in rows:
                 totals.scale_count(calls / traced)
+
+    def coarser(self, key: _Key) -> _Key:
+        """Return a key without the process and the thread."""
+        return key._replace(pid=0, comm="(others)")
 
     def rows(self) -> tuple[LockRow, ...]:
         """Return one row per kind of lock, calling line, process and thread name."""
@@ -138,14 +182,13 @@ class _Recording(Stream):
     ) -> None:
         self._waits = LockWaits(points)
         has_kernel_locks = len(points) > len(Locks.EVENTS)
-        begins = (_BEGIN, _ENTER) if has_kernel_locks else (_ENTER,)
+        begins = (_BEGIN, ENTER) if has_kernel_locks else (ENTER,)
         self._table, self._totals = table, totals
         self.timer = DutyCycleControl(
             self._waits,
             _MAX_DWARF_STACKS if call_graph.startswith("dwarf") else _MAX_FP_STACKS,
-            begin=("enable",),
-            on=tuple(f"enable {event}" for event in begins),
-            off=tuple(f"disable {event}" for event in begins),
+            on_gap=self._waits.gap,
+            costly_events=begins,
         )
         symbols = substitutes.new_symbols()
         parser = ScriptParser(table, substitutes.names, symbols=symbols, sources=sources)
@@ -154,6 +197,11 @@ class _Recording(Stream):
         )
         command = locks_command(pids, call_graph, has_kernel_locks)
         super().__init__(command, rewriter, self.timer, parser, self._add_samples)
+
+    async def _pump(self, source: int) -> None:
+        await super()._pump(source)
+        self._waits.has_ended = True
+        await self.take([])
 
     def _add_samples(self, samples: list[StackSample]) -> None:
         for sample in samples:
@@ -170,7 +218,7 @@ class _Recording(Stream):
 def locks_command(pids: Sequence[int], call_graph: str, kernel: bool) -> list[str]:
     """Return the ``perf record`` command. ``kernel`` adds the tracepoints of kernel locks."""
     events = ["-e", _BEGIN, "-e", f"{_END}/call-graph=no/"] if kernel else []
-    events += ["-e", _ENTER, "--filter", _FILTER, "-e", f"{_EXIT}/call-graph=no/"]
+    events += ["-e", ENTER, "--filter", _FILTER, "-e", f"{EXIT}/call-graph=no/"]
     return record_command(events, pids, call_graph, start_disabled=True)
 
 

@@ -20,6 +20,7 @@ from kvtop.linux.procfs import process_exists
 from kvtop.linux.subprocesses import Child, output_of
 from kvtop.model.events import ALL_EXITED, CollectorStatus, Emit, Health
 from kvtop.model.events.trace import MemoryRow, TraceCoverage, TraceReading, TraceView
+from kvtop.util.async_tasks import set_within
 from kvtop.util.sanitize import safe_text
 
 _RECORDING_SECONDS = 2
@@ -39,14 +40,27 @@ class MemoryAccesses(RestartingCollector):
     def __init__(self, pids: Sequence[int]) -> None:
         super().__init__(pids)
         self.name = str(self.TOOL)
+        self.settled = asyncio.Event()
+        """Set once it is known whether this machine can sample memory accesses."""
+        self._has_result = asyncio.Event()
+
+    def keep_whole_run(self) -> None:
+        """Do nothing. Each table has the shares of one recording, and says how long that was."""
+
+    async def finish(self, within: float) -> None:
+        """Wait up to ``within`` seconds for the first table, or for the reason that none comes."""
+        await set_within(self._has_result, within)
 
     async def run(self, emit: Emit) -> None:
         """Record until cancelled, or until perf fails."""
         reason = await check_support()
+        self.settled.set()
         with tempfile.TemporaryDirectory("", "kvtop-mem-", ignore_cleanup_errors=True) as directory:
             while not reason:
                 reason = await self._record_once(Path(directory, "perf.data"), emit)
+                self._has_result.set()
         emit(CollectorStatus(time.monotonic(), self.name, Health.UNAVAILABLE, reason))
+        self._has_result.set()
 
     async def _record_once(self, data: Path, emit: Emit) -> str:
         """Record and emit one table. Return an error message, or "" on success."""

@@ -174,6 +174,10 @@ class Syscalls(TracepointCollector):
             self._files.closed(pid, fd)
         return file
 
+    def coarser(self, key: _Key) -> _Key:
+        """Return a key without the process, the thread and the file."""
+        return _Key(0, 0, key.number, "")
+
     def rows(self) -> tuple[SyscallRow, ...]:
         """Return one row per thread, call and file, with its errors by name."""
         rows = []

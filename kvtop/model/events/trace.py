@@ -23,11 +23,20 @@ class TraceView(StrEnum):
 
     @property
     def has_collector(self) -> bool:
-        """Whether the view has its own perf recording, which runs only while the view is open.
+        """Whether the view has its own perf recording, which runs only on demand.
 
         The run-queue view is computed from the thread states that kvtop always collects.
         """
         return self is not TraceView.RUN_QUEUE
+
+
+TRACE_NAMES = {
+    "syscalls": TraceView.SYSCALLS,
+    "locks": TraceView.LOCKS,
+    "disk": TraceView.BLOCK_IO,
+    "memory": TraceView.MEMORY,
+}
+"""The views that have a collector, by their names in ``--trace`` and in the JSON."""
 
 
 class TraceCoverage(Struct, frozen=True):
@@ -153,8 +162,9 @@ Row = SyscallRow | LockRow | QueueRow | BlockRow | MemoryRow
 class TraceReading(Struct, frozen=True):
     """The current table of one trace view.
 
-    While a view is open, its collector emits this once a second, covering the last 10 s. The memory
-    view gets one after each recording of 2 s. The run-queue table is computed on demand instead.
+    While a view is open, its collector emits this once a second, covering the last 10 s, or with
+    ``--once`` the whole run so far. The memory view gets one after each recording of 2 s. The
+    run-queue table is computed on demand instead.
     """
 
     view: TraceView

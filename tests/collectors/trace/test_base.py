@@ -19,6 +19,21 @@ def test_only_the_slices_in_the_window_count() -> None:
     assert RollingTotals().share == 1.0 and not rolling
 
 
+def test_the_totals_of_a_whole_run_keep_every_event_in_a_bounded_number_of_rows() -> None:
+    rolling: RollingTotals[int] = RollingTotals()
+    rolling.keep_whole_run(coarser=lambda thread: -1)
+    for second in range(100):
+        for thread in range(100):
+            rolling.totals_for(100 * second + thread).add(5)
+        rolling.end_slice(0.5, 1.0)
+
+    rows = rolling.sums()
+
+    assert sum(totals.count for totals in rows.values()) == 20_000
+    assert len(rows) < 4000
+    assert (rolling.seconds, rolling.share) == (100, 0.5)
+
+
 def test_a_partly_recorded_slice_weighs_as_much_as_a_whole_one() -> None:
     rolling: RollingTotals[str] = RollingTotals()
     for recorded, nanoseconds in (1.0, 1100), (0.1, 0):

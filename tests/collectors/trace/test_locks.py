@@ -91,6 +91,16 @@ def test_a_wait_whose_end_may_be_lost_is_dropped() -> None:
     assert waits.lost == 5 and waits.feed([], 5_000 * MS) == []
 
 
+def test_a_loss_does_not_drop_the_waits_that_had_ended() -> None:
+    waits = LockWaits(POINTS)
+    declare_events(waits)
+    lost = Record(LOST, 0, struct.pack("=IHHQQ", LOST, 0, 24, 1, 5))
+
+    waits.feed([event(ENTER, MS, 7), event(EXIT, 3 * MS, 7), lost], 0)
+
+    assert decode(waits.feed([], 5_000 * MS)) == [(7, 3 * MS, 2 * MS, FUTEX)]
+
+
 @given(st.lists(st.tuples(st.sampled_from([SAMPLE, HEADER_ATTR, LOST, 99]), st.binary())))
 def test_arbitrary_records_never_give_a_negative_length(records: list[tuple[int, bytes]]) -> None:
     waits = LockWaits(POINTS)
