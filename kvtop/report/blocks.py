@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from enum import StrEnum
+from itertools import compress
 from statistics import median
 from typing import TYPE_CHECKING
 
@@ -132,6 +133,12 @@ class Table(Struct, frozen=True):
         is_number = [column.style is CellStyle.NUMBER for column in self.columns]
         return is_number[:1] == [True] and not is_number[-1]
 
+    def without_empty_columns(self) -> Table:
+        """Return a copy without the columns that have no text in any row."""
+        used = [any(cells) for cells in zip(*self.rows, strict=True)]
+        rows = [list(compress(row, used)) for row in self.rows]
+        return Table(list(compress(self.columns, used)), rows, self.caption)
+
 
 class Line(Struct, frozen=True):
     """One series of a chart."""
@@ -211,6 +218,16 @@ class Section(Struct, frozen=True):
         """The meaning of each letter on the section's charts."""
         charts = (block for block in self.blocks if isinstance(block, Chart))
         return {mark.letter: mark.kind for chart in charts for mark in chart.marks}
+
+
+class Document(Struct, frozen=True):
+    """A page without a diagnosis, such as a comparison."""
+
+    title: str
+    lead: str
+    """The result, in one sentence below the title."""
+    open_sections: Sequence[Section]
+    footer: str
 
 
 class Tile(Struct, frozen=True):

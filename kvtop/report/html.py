@@ -14,7 +14,7 @@ from hashlib import sha256
 
 from markupsafe import Markup
 
-from kvtop.report.blocks import EmbeddedSvg, Report, Tree
+from kvtop.report.blocks import Document, EmbeddedSvg, Report, Section, Tree
 from kvtop.report.charts import chart_svg
 from kvtop.report.templating import render, static_file
 
@@ -24,15 +24,24 @@ _DEFAULT_FRAME_HEIGHT = 600
 
 
 def write_html(report: Report) -> str:
-    """Return the HTML page."""
+    """Return the HTML page of a report."""
+    return _write_page("report.html.j2", report, report.sections)
+
+
+def write_html_document(document: Document) -> str:
+    """Return the HTML page of a document, which looks and is protected like a report."""
+    return _write_page("page.html.j2", document, document.open_sections)
+
+
+def _write_page(template: str, report: Report | Document, sections: Iterable[Section]) -> str:
     style, script = static_file("report.css"), static_file("report.js")
     inline_sources: dict[str, list[str]] = {"style": [style], "script": [script]}
-    blocks = (block for section in report.sections for block in section.blocks)
+    blocks = (block for section in sections for block in section.blocks)
     for flamegraph in (block for block in blocks if isinstance(block, EmbeddedSvg)):
         for tag, source in _INLINE_SOURCE.findall(_frame_document(flamegraph)):
             inline_sources[tag].append(source)
     page = render(
-        "report.html.j2",
+        template,
         report=report,
         style=style,
         script=script,

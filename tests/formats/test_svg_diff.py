@@ -68,6 +68,17 @@ def test_boxes_have_the_color_of_their_change_and_both_weights() -> None:
     assert "gone" not in styles
 
 
+def test_with_the_widths_of_before_a_removed_function_has_a_box() -> None:
+    table = StackTable()
+    before, after = example(table)
+
+    text = write_svg_diff(
+        {"": before}, {"": after}, table, META, DiffMeta(has_widths_of_before=True)
+    )
+
+    assert boxes(text)["gone"][0] == "less3"
+
+
 def test_rates_can_be_compared_instead_of_shares() -> None:
     table = StackTable()
     before, after = example(table)

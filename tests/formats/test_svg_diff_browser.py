@@ -71,6 +71,11 @@ def test_the_widths_of_before_reveal_removed_functions(page: Page, tmp_path: Pat
     assert "gone" not in names(page)
 
 
+def test_the_svg_can_open_with_the_widths_of_before(page: Page, tmp_path: Path) -> None:
+    show(page, tmp_path, DiffMeta(has_widths_of_before=True))
+    assert share(page, box(page, "gone")) == pytest.approx(0.2, abs=0.01)
+
+
 def test_rates_can_be_shown_instead_of_shares(page: Page, tmp_path: Path) -> None:
     show(page, tmp_path)
     page.locator("#rates").click()

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from kvtop.commands.store.bench.command import compare
+from kvtop.commands.store.bench.results import compare, read_results
 from kvtop.workload.supervisor.plan import free_ports
 from tests.collectors.helpers import installed
 from tests.stored import FILES, unpack
@@ -55,6 +55,8 @@ def test_a_benchmark_result_is_a_baseline(tmp_path, capsys):
     run["values"] = [10 * value for value in run["values"]]
     (tmp_path / "slower.json").write_text(json.dumps(result))
 
-    assert compare(FILES / "bench.json", tmp_path / "slower.json", 5) == 1
+    old, new = read_results(FILES / "bench.json"), read_results(tmp_path / "slower.json")
 
-    assert "3.27 ms" in capsys.readouterr().out
+    assert compare(old, new, 5).exit_code == 1
+
+    assert "3.3 ms → 33 ms" in capsys.readouterr().out

@@ -8,29 +8,24 @@ import sys
 from enum import StrEnum
 from pathlib import Path
 
-from msgspec.structs import replace
-
-from kvtop import __version__
 from kvtop.cli.file_guard import check_conversion, file_identity
+from kvtop.cli.gate_status import GateStatus
 from kvtop.cli.input_limits import add_limit_argument, with_input_limits
 from kvtop.cli.streams import STDOUT, write_output
 from kvtop.commands.diff.comparison import Comparison, compare
 from kvtop.commands.diff.fail_on import ConditionError, parse_condition
+from kvtop.commands.diff.flamegraph import differential_flamegraph
 from kvtop.commands.diff.functions import Basis
-from kvtop.commands.diff.gate import GateStatus
 from kvtop.commands.diff.headline import headline
 from kvtop.commands.diff.inputs import open_pair, require_whole_runs
 from kvtop.commands.diff.json_output import write_json
 from kvtop.commands.diff.model import Selection
-from kvtop.commands.diff.text import comparison_blocks, rate_unit, verdict_text
+from kvtop.commands.diff.text import comparison_blocks, verdict_text
 from kvtop.config.settings import UsageError
 from kvtop.config.values import InvalidValue, integer, seconds
 from kvtop.formats.detect import INPUT_FORMATS_HELP
 from kvtop.formats.read import STDIN
-from kvtop.formats.svg.diff import DiffMeta, Rates, write_svg_diff
-from kvtop.formats.svg.write import SvgView
 from kvtop.formats.url import URL_SCHEME, is_url
-from kvtop.model.profile.model import ProfileMeta
 from kvtop.model.profile.statistics import DEFAULT_CONFIDENCE
 from kvtop.report.markdown import write_markdown_blocks
 from kvtop.report.text import MAX_WIDTH, stdout_width, write_text
@@ -38,7 +33,6 @@ from kvtop.util.sanitize import safe_text
 
 _DEFAULT_ROWS = 15
 _MIN_CONFIDENCE_PERCENT = 50
-_EXIT_CODES = {GateStatus.PASS: 0, GateStatus.FAIL: 1, GateStatus.INCONCLUSIVE: 2}
 _DESCRIPTION = f"""\
 Compare two runs: failures, run time, latency, throughput, CPU time and functions.
 {INPUT_FORMATS_HELP}
@@ -66,10 +60,12 @@ class DiffFormat(StrEnum):
     TEXT = "text"
     JSON = "json"
     MARKDOWN = "markdown"
+    HTML = "html"
     SVG = "svg"
 
 
 _FORMAT_BY_SUFFIX = {
+    ".html": DiffFormat.HTML,
     ".json": DiffFormat.JSON,
     ".md": DiffFormat.MARKDOWN,
     ".svg": DiffFormat.SVG,
@@ -89,7 +85,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         choices=list(DiffFormat),
         help="output format (default: from the suffix of -o, or text)",
     )
-    add("--full", action="store_true", help="show all metrics, and in JSON all functions")
+    add(
+        "--full", action="store_true", help="show all metrics and routes, and in JSON all functions"
+    )
     add("-o", "--output", default=STDOUT, metavar="FILE", help="output file (default: stdout)")
     add(
         "--fail-on",
@@ -170,7 +168,7 @@ def run(arguments: argparse.Namespace) -> int:
         write_output(arguments.output, text.encode())
     if comparison.status is GateStatus.INCONCLUSIVE:
         _explain_inconclusive(comparison)
-    return _EXIT_CODES[comparison.status]
+    return comparison.status.exit_code
 
 
 def _explain_inconclusive(comparison: Comparison) -> None:
@@ -227,38 +225,11 @@ def _render(
             return write_markdown_blocks(blocks)
         case DiffFormat.JSON:
             return write_json(comparison, is_full, rows)
+        case DiffFormat.HTML:
+            from kvtop.commands.diff.page import write_page  # Jinja2 is slow to import.
+
+            return write_page(comparison, rows or _DEFAULT_ROWS, is_full)
         case DiffFormat.SVG:
-            return _differential_flamegraph(comparison)
-
-
-def _differential_flamegraph(comparison: Comparison) -> str:
-    pair = comparison.pair
-    before, after = pair.whole_stacks
-    if not before or not after:
-        raise UsageError("cannot draw a flamegraph: one side has no samples.")
-    before_name, after_name = (", ".join(run.name for run in side) for side in pair.sides)
-    before_seconds, after_seconds = (sum(run.seconds for run in side) for side in pair.sides)
-    old, new = pair.before[0], pair.after[0]
-    meta = ProfileMeta(
-        title=f"{before_name} → {after_name}",
-        host=new.host,
-        kernel=new.kernel,
-        event=new.event if old.event == new.event else f"{old.event} → {new.event}",
-        version=__version__,
-        unit=new.unit,
-    )
-    diff = DiffMeta(
-        before_name,
-        after_name,
-        (before_seconds, after_seconds),
-        sampling=pair.period_ratio or 1.0,
-        headline=headline(comparison),
-        noise=comparison.noise,
-    )
-    if comparison.basis is not Basis.SHARE and all(comparison.total_rates):
-        unit = rate_unit(comparison)
-        before_rate, after_rate = (rate * unit.scale for rate in comparison.total_rates)
-        divisors = sum(before.values()) / before_rate, sum(after.values()) / after_rate
-        diff = replace(diff, normalise="time", rates=Rates(divisors, unit.suffix))
-    view = SvgView(all_frames=pair.everything)
-    return write_svg_diff({"": before}, {"": after}, pair.table, meta, diff, view)
+            if not all(comparison.pair.whole_stacks):
+                raise UsageError("cannot draw a flamegraph: one side has no samples.")
+            return differential_flamegraph(comparison, headline(comparison))

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from msgspec import Struct
-from msgspec.structs import replace
 
+from kvtop.cli.gate_status import GateStatus, overall_status
 from kvtop.commands.diff.bounds import UNSEEN_STATUS
 from kvtop.commands.diff.conclusion import Conclusion, conclude
 from kvtop.commands.diff.culprit import find_culprit
@@ -19,10 +19,12 @@ from kvtop.commands.diff.functions import (
     default_basis,
     function_changes,
 )
-from kvtop.commands.diff.gate import Gate, GateStatus, Verdict
+from kvtop.commands.diff.gate import Gate, Verdict
 from kvtop.commands.diff.judge import Judge, changes_of_work, is_explained_by_host
+from kvtop.commands.diff.load import load_change
 from kvtop.commands.diff.metrics import Judgment, MetricChange, metric_changes
 from kvtop.commands.diff.model import FAILED, Pair
+from kvtop.commands.diff.route_metrics import RouteMetrics, route_metrics
 from kvtop.commands.diff.routes import RouteChange, route_changes, route_notes
 from kvtop.commands.diff.run_time import RunTimeChange, run_time_change, with_evidence_of_work
 from kvtop.config.settings import UsageError
@@ -55,6 +57,8 @@ class Comparison(Struct, frozen=True):
     """Each function's change, ordered by the change in self time, largest first."""
     routes: tuple[RouteChange, ...]
     """The routes that changed significantly, worst first."""
+    by_route: tuple[RouteMetrics, ...]
+    """The throughput and latency of each route, whether or not they changed."""
     verdicts: tuple[Verdict, ...]
     own_warnings: tuple[Sequence[Finding], Sequence[Finding]]
     """The warnings that only the old side has, and those that only the new side has."""
@@ -68,11 +72,8 @@ class Comparison(Struct, frozen=True):
 
     @property
     def status(self) -> GateStatus:
-        """The outcome of all conditions together. A failure outranks an inconclusive result."""
-        statuses = {verdict.status for verdict in self.verdicts}
-        if GateStatus.FAIL in statuses:
-            return GateStatus.FAIL
-        return GateStatus.INCONCLUSIVE if GateStatus.INCONCLUSIVE in statuses else GateStatus.PASS
+        """The outcome of all conditions together."""
+        return overall_status(verdict.status for verdict in self.verdicts)
 
 
 def compare(
@@ -104,14 +105,18 @@ def compare(
     culprit = find_culprit(normalizer, functions, alpha, tested_alone)
     changed_routes, host = route_changes(pair, confidence), pair.busier_host
     routes = [route for route in changed_routes if not is_explained_by_host(route, host)]
+    if load := load_change(pair, metrics, alpha):
+        routes = [route for route in routes if not load.could_explain_route(route)]
+        metrics = [load.with_direction(row, routes) for row in metrics]
 
     failed = {pair.term_for(v.condition.subject) for v in verdicts if v.status is GateStatus.FAIL}
-    judge = Judge(pair, metrics, alpha, changes_of_work(normalizer, culprit, routes, alpha), failed)
-    metrics = [replace(row, judgment=judge.judgment(row)) for row in metrics]
+    added_work = changes_of_work(normalizer, culprit, routes, metrics, alpha)
+    judge = Judge(pair, metrics, alpha, added_work, failed)
+    metrics = [row.judged(judge.judgment(row)) for row in metrics]
     is_culprit_listed = culprit is not None and (
         culprit.function.self_time.significant(alpha) or bool(tested_alone)
     )
-    conclusion = conclude(normalizer, metrics, routes, culprit, is_culprit_listed)
+    conclusion = conclude(normalizer, metrics, routes, culprit, is_culprit_listed, load)
     is_worse = {Judgment.WORSE: True, Judgment.BETTER: False}.get(conclusion.judgment)
     return Comparison(
         pair,
@@ -125,6 +130,7 @@ def compare(
         metrics=tuple(metrics),
         functions=tuple(functions),
         routes=tuple(routes),
+        by_route=tuple(route_metrics(judge, load)),
         verdicts=tuple(verdicts),
         own_warnings=(warnings_only_in(*pair.sides), warnings_only_in(*pair.sides[::-1])),
         notes=(

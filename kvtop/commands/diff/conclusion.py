@@ -9,13 +9,15 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from kvtop.analysis.requests.attribution import MIN_REPEATED_CALLS
 from kvtop.commands.diff.culprit import Culprit
 from kvtop.commands.diff.diagnosed_cause import findings_only_in, findings_with_more_time
 from kvtop.commands.diff.functions import MAX_DRIFT, Basis, Normalizer
+from kvtop.commands.diff.load import LoadChange
 from kvtop.commands.diff.metrics import Judgment, MetricChange, Role
-from kvtop.commands.diff.model import MEMORY, Pair
+from kvtop.commands.diff.model import LATENCIES, MEMORY, Pair
 from kvtop.commands.diff.routes import RouteChange
 from kvtop.diagnosis.model import Finding
 
@@ -39,8 +41,8 @@ class Conclusion(Struct, frozen=True):
     culprit: Culprit | None = None
     """The responsible function. The headline names it only if `route` and `wait` are None."""
     diagnosed: Finding | None = None
-    """The cause from the slower side's diagnosis. If set, `route`, `wait` and `culprit` are
-    None."""
+    """The cause from the slower side's diagnosis, if the comparison itself names another function
+    or none."""
 
 
 def conclude(
@@ -49,6 +51,7 @@ def conclude(
     routes: Sequence[RouteChange],
     culprit: Culprit | None,
     is_culprit_listed: bool,
+    load: LoadChange | None,
 ) -> Conclusion:
     """Return the overall result of a comparison, and its cause.
 
@@ -70,17 +73,19 @@ def conclude(
             judgment, rows = Judgment.CHANGED, []
     elif judgment is Judgment.SAME:
         culprit = culprit if is_culprit_listed else None
-    elif not _explains(culprit, judgment, rows, metrics, normalizer):
-        culprit = None
+    else:
+        is_too_small = load and _is_too_small_for_latency(culprit, rows, normalizer, load)
+        if is_too_small or not _explains(culprit, judgment, rows, metrics, normalizer):
+            culprit = None
     route = _main_route(routes, judgment, rows, culprit)
     return _with_diagnosis(Conclusion(judgment, rows, route, wait, culprit), normalizer.pair)
 
 
 def _with_diagnosis(conclusion: Conclusion, pair: Pair) -> Conclusion:
-    """Use the slower side's diagnosis as the cause of a large change.
+    """Add the slower side's diagnosis to a large change, unless it names the same function.
 
-    If the diagnosis and the comparison name the same function, the comparison's cause stays,
-    because it has the times of both sides.
+    What the comparison has measured stays, because it has the times of both sides. Only a mere
+    symptom, such as time in a queue, gives way to the diagnosis.
     """
     is_large = any(row.ratio > MAX_DRIFT for row in conclusion.rows)
     has_direction = conclusion.judgment in (Judgment.BETTER, Judgment.WORSE)
@@ -99,7 +104,9 @@ def _with_diagnosis(conclusion: Conclusion, pair: Pair) -> Conclusion:
         is_explained = _named_function(conclusion) in diagnosed
     if is_explained or not findings:
         return conclusion
-    return Conclusion(conclusion.judgment, conclusion.rows, diagnosed=findings[0])
+    if route is not None and not (route.is_own_wait or route.row.larger.function):
+        route = None
+    return replace(conclusion, route=route, wait=None, diagnosed=findings[0])
 
 
 def _named_function(conclusion: Conclusion) -> str | None:
@@ -201,6 +208,21 @@ def _explains(
     # A change in load affects all functions.
     could_be_load = bool(rows) and rows[0].metric.better is None
     return abs(delta) >= (MAJOR_SHARE if could_be_load else MINOR_SHARE) * whole
+
+
+def _is_too_small_for_latency(
+    culprit: Culprit, rows: Sequence[MetricChange], normalizer: Normalizer, load: LoadChange
+) -> bool:
+    """Return whether latency leads the result, and changed far more than the culprit explains.
+
+    A request can wait for the CPU time of all others that are in progress.
+    """
+    is_cpu_per_request = normalizer.basis is Basis.OPERATION and normalizer.in_seconds
+    if not (is_cpu_per_request and rows and rows[0].metric.name in LATENCIES):
+        return False
+    requests = 1 + max(load.before.concurrency, load.after.concurrency)
+    change = abs(load.after.latency - load.before.latency)
+    return requests * abs(culprit.function.total_time.delta) < MINOR_SHARE * change
 
 
 def _main_route(

@@ -8,9 +8,10 @@ from enum import StrEnum
 from msgspec.structs import replace
 
 from kvtop.analysis.functions.app_frames import AppFunction
+from kvtop.cli.gate_status import GateStatus
 from kvtop.commands.diff.comparison import Comparison
 from kvtop.commands.diff.functions import Attribution, FunctionChange
-from kvtop.commands.diff.gate import GateStatus, Verdict
+from kvtop.commands.diff.gate import Verdict
 from kvtop.commands.diff.headline import (
     as_app_function,
     exit_status_change,

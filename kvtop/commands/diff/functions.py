@@ -42,6 +42,8 @@ _MIN_SAMPLES_PER_BLOCK = 5
 """Mean samples per time block that a function needs to be included in the noise estimate. This is
 the usual minimum for a chi-square statistic.
 """
+_MIN_OPERATIONS_PER_BLOCK = 5
+"""With fewer operations in a time block, much of its CPU time is for those that end in the next."""
 _START_UP_DISPERSION_RATIO = 2.0
 """The first time block of each run is ignored as startup if it raises the dispersion by more than
 this factor."""
@@ -284,6 +286,11 @@ class Normalizer:
         self.pair = pair
         self.basis = basis
         self.in_seconds = basis is not Basis.SHARE and (pair.per_run or _both_measured(pair, CPU))
+        self._has_few_operations = basis is Basis.OPERATION and any(
+            block.totals.get(OPS, inf) < _MIN_OPERATIONS_PER_BLOCK
+            for side in pair.sides
+            for block in pair.stack_observations(side)
+        )
         self.before = self._make_side(pair.before, sample_weight=1.0)
         self.after = self._make_side(pair.after, sample_weight=pair.period_ratio or 1.0)
         self.sides = self.before, self.after
@@ -326,10 +333,11 @@ class Normalizer:
     def drift(self) -> float:
         """The factor by which a change in host speed may have scaled all function times.
 
-        This is the ratio of the total rates, or 1 with repeated runs, per-operation rates, or a
-        ratio beyond `MAX_DRIFT`.
+        This is the ratio of the total rates, or 1 with repeated runs, rates per operation whose
+        noise is known, or a ratio beyond `MAX_DRIFT`.
         """
-        if self.pair.independent or self.basis not in (Basis.RUN, Basis.SECOND):
+        may_drift = self.basis in (Basis.RUN, Basis.SECOND) or self._has_few_operations
+        if self.pair.independent or not may_drift:
             return 1.0
         if not self.before.rate:
             return 1.0
@@ -389,9 +397,14 @@ class Normalizer:
             cost = sum(counts.values()) * sample_weight
             samples_per_cost = 1 / sample_weight
         divisor = sum(self._divisor(run.whole) for run in sampled)
+        divisors = [self._divisor(block) for block in blocks]
+        if self._has_few_operations and not self.pair.independent:
+            # Count an operation in the blocks that worked on it, and not in the one where it ended.
+            per_sample = divisor / max(sum(counts.values()), 1)
+            divisors = [block.samples * per_sample for block in blocks]
         exposures = [
-            self._divisor(block) * samples_per_cost * rate
-            for block, rate in zip(blocks, _relative_sampling_rates(blocks), strict=True)
+            amount * samples_per_cost * rate
+            for amount, rate in zip(divisors, _relative_sampling_rates(blocks), strict=True)
         ]
         return _Side(self.pair, counts, blocks, cost / divisor if divisor else 0.0, exposures)
 

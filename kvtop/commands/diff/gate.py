@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from enum import StrEnum
 from math import ceil, floor, inf
 from statistics import fmean
 
 from msgspec import Struct
 from msgspec.structs import replace
 
+from kvtop.cli.gate_status import GateStatus
 from kvtop.commands.diff.bounds import UNSEEN_STATUS
 from kvtop.commands.diff.fail_on import GateCondition
 from kvtop.commands.diff.functions import (
@@ -36,17 +36,6 @@ _MAX_USEFUL_FACTOR = 100
 condition.
 """
 _MIN_RECOMMENDED_RUNS = 3
-
-
-class GateStatus(StrEnum):
-    """The outcome of a ``--fail-on`` condition."""
-
-    PASS = "pass"
-    """The change is within the limit."""
-    FAIL = "fail"
-    """The change is past the limit and significant."""
-    INCONCLUSIVE = "inconclusive"
-    """The change is past the limit but may be noise."""
 
 
 class Verdict(Struct, frozen=True):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator
+from itertools import product
 
 from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.commands.diff.comparison import Comparison
@@ -19,7 +20,7 @@ from kvtop.diagnosis.model import OutlineRow
 from kvtop.diagnosis.wording.outline import OutlineWriter
 from kvtop.diagnosis.wording.phrases import function_location, function_name, optional
 from kvtop.formats.model import measures_cpu_time
-from kvtop.model.profile.code_origin import MAX_NAME_LENGTH, is_package_code
+from kvtop.model.profile.code_origin import is_package_code
 from kvtop.model.profile.request_labels import shorten_request
 from kvtop.model.profile.units import NANOSECONDS_PER_UNIT, SAMPLES_UNIT
 from kvtop.report.tables.route_table import calls_text
@@ -53,7 +54,7 @@ def _result_and_cause(comparison: Comparison, cause: str) -> list[str]:
     elif conclusion.route is not None:
         return [f"{result}: {cause}"]
     elif any(row.metric.role.is_outcome for row in comparison.metrics):
-        scope = " overall" if cause else ""
+        scope = " overall" if cause or _route_against_result(comparison) else ""
         if _lacks_latency(comparison):
             scope = " in throughput"
         result = f"No significant change{scope}{settings}"
@@ -85,7 +86,7 @@ def _fact(pair: Pair, row: MetricChange) -> str:
     name = "CPU time" if is_cpu_only else row.metric.name
     before, after = map(row.metric.format, (row.change.before.value, row.change.after.value))
     if before == after and row.change.relative is not None:
-        return f"{name} {row.change.relative:+.1%}"
+        return f"{name} {row.change.relative:+z.1%}"
     return f"{name} {after} instead of {before}"
 
 
@@ -98,6 +99,7 @@ def _caveats(comparison: Comparison) -> Iterator[str]:
             yield f"both sides have failures ({row.metric.name} {row.metric.format(lower)})"
         elif row.is_new_failure and not is_new:
             yield _fact(pair, row)
+    yield _route_against_result(comparison)
     if comparison.conclusion.judgment is Judgment.SAME:
         for side, warnings in zip(("old", "new"), comparison.own_warnings, strict=True):
             if warnings:
@@ -112,16 +114,36 @@ def _caveats(comparison: Comparison) -> Iterator[str]:
         yield f"this may be noise, so pass {advice}"
 
 
+def _route_against_result(comparison: Comparison) -> str:
+    """Describe the busiest route that got worse, or else better, unlike all requests together."""
+    result = comparison.conclusion
+    wanted = {Judgment.BETTER: [Judgment.WORSE], Judgment.WORSE: []}.get(
+        result.judgment, [Judgment.WORSE, Judgment.BETTER]
+    )
+    if len(comparison.by_route) <= 1 or (result.route and result.judgment is Judgment.CHANGED):
+        return ""
+    for judgment, route in product(wanted, comparison.by_route):
+        if route.deciding is not None and route.deciding.judgment is judgment:
+            name = shorten_request(safe_text(route.name), _MAX_ROUTE_LENGTH)
+            return f"{name} is {judgment}: {_fact(comparison.pair, route.deciding)}"
+    return ""
+
+
 def _lacks_latency(comparison: Comparison) -> bool:
     roles = {row.metric.role for row in comparison.metrics}
     return Role.THROUGHPUT in roles and Role.TIME not in roles
 
 
 def _cause(comparison: Comparison) -> str:
+    causes = [_measured_cause(comparison)]
+    if (finding := comparison.conclusion.diagnosed) is not None:
+        side = "new" if comparison.conclusion.judgment is Judgment.WORSE else "old"
+        causes.append(f"cause in the {side} run: {finding.cause or finding.headline}")
+    return "; ".join(filter(None, causes))
+
+
+def _measured_cause(comparison: Comparison) -> str:
     conclusion = comparison.conclusion
-    if (finding := conclusion.diagnosed) is not None:
-        side = "new" if conclusion.judgment is Judgment.WORSE else "old"
-        return f"cause in the {side} run: {finding.cause or finding.headline}"
     if conclusion.route is not None:
         return _route_sentence(conclusion.route)
     if conclusion.wait is not None:
@@ -129,7 +151,7 @@ def _cause(comparison: Comparison) -> str:
     causes = []
     if conclusion.culprit is not None:
         causes.append(_describe_function(comparison, conclusion.culprit))
-    if any(row.metric.name == RUN_TIME for row in conclusion.rows):
+    if conclusion.diagnosed is None and any(row.metric.name == RUN_TIME for row in conclusion.rows):
         causes.append(_describe_time_off_cpu(comparison))
     return "; ".join(filter(None, causes))
 
@@ -192,7 +214,9 @@ def _describe_function(comparison: Comparison, culprit: Culprit) -> str:
     callers = culprit.callers if pair.per_run or is_package_code(function.frame) else ()
     path = " → ".join(function_name(as_app_function(caller)) for caller in callers)
     native = optional("; ", _describe_extension(pair, culprit)) if pair.per_run else ""
-    return f"{_location(function)} {change}{optional(', via ', path)}{native}"
+    return (
+        f"{function_location(as_app_function(function))} {change}{optional(', via ', path)}{native}"
+    )
 
 
 def _exceeds(seconds: float, elapsed: Seconds) -> bool:
@@ -279,15 +303,6 @@ def exit_status_change(pair: Pair) -> str:
 def as_app_function(function: FunctionChange) -> AppFunction:
     """Convert a `FunctionChange` to an `AppFunction`, which carries the source location."""
     return AppFunction(function.frame, function.frame.file, function.frame.line)
-
-
-def _location(function: FunctionChange) -> str:
-    located = as_app_function(function)
-    _, is_in_npm_package, path = located.file.rpartition("/node_modules/")
-    if is_in_npm_package:  # Most packages have an index.js, so the file's name says little.
-        line = f":{located.line}" if located.line else ""
-        return f"{function_name(located)} ({safe_text(path, MAX_NAME_LENGTH)}{line})"
-    return function_location(located)
 
 
 def _profiled_quantity(run: Run) -> str:

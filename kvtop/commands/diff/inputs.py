@@ -7,6 +7,8 @@ same ID in all of them.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import closing
+from functools import partial
 from itertools import pairwise
 from math import inf
 from pathlib import Path
@@ -32,6 +34,7 @@ from kvtop.commands.diff.model import (
     Timing,
     total_counts,
 )
+from kvtop.commands.diff.parallel import count_workers, load_in_workers
 from kvtop.commands.diff.route_inputs import match_ports, read_routes
 from kvtop.commands.diff.time_blocks import (
     BlockReader,
@@ -67,9 +70,8 @@ def open_pair(
 ) -> Pair:
     """Load the files of both sides. Raises UsageError if one is unusable."""
     table = StackTable()
-    before = [_load_run(path, table, selection) for path in before_paths]
-    after = [_load_run(path, table, selection) for path in after_paths]
-    runs = [*before, *after]
+    runs = _load_runs([*before_paths, *after_paths], table, selection)
+    before, after = runs[: len(before_paths)], runs[len(before_paths) :]
     match_ports(runs)
     per_run = _is_per_run(runs, selection)
     for run in runs:
@@ -220,6 +222,20 @@ def _is_unsymbolized(table: StackTable, stack: int) -> bool:
     return leaf.kind is FrameKind.UNKNOWN or is_interpreter
 
 
+def _load_runs(paths: Sequence[str], table: StackTable, selection: Selection) -> list[Run]:
+    if (workers := count_workers(paths)) == 1:
+        return [_load_run(path, table, selection) for path in paths]
+    load = partial(_load_run_alone, selection=selection)
+    with closing(load_in_workers(load, paths, workers)) as loaded:
+        return [_moved(run, own_table, table) for run, own_table in loaded]
+
+
+def _load_run_alone(path: str, selection: Selection) -> tuple[Run, StackTable]:
+    """Load a file into a stack table of its own, so that both can be pickled."""
+    table = StackTable()
+    return _load_run(path, table, selection), table
+
+
 def _load_run(path: str, table: StackTable, selection: Selection) -> Run:
     if is_clickhouse_url(path):
         return load_fleet_run(path, table, selection)
@@ -263,9 +279,16 @@ def _load_run(path: str, table: StackTable, selection: Selection) -> Run:
         run.warnings = [finding for finding in findings if finding.severity >= Severity.WARNING]
         if not (selection.is_partial or selection.everything):
             run.findings = findings
-    run.remap(table, move_stacks(profile.table, table, run.stacks))
+    run.timing = timing
+    return _moved(run, profile.table, table)
+
+
+def _moved(run: Run, source: StackTable, table: StackTable) -> Run:
+    """Move the stacks of a run and of its timing from ``source`` to ``table``, in place."""
+    timing, run.timing = run.timing, None
+    run.remap(table, move_stacks(source, table, run.stacks))
     if timing is not None:
-        new_ids = move_stacks(profile.table, table, timing.block.profile.counts)
+        new_ids = move_stacks(source, table, timing.block.profile.counts)
         timing.block.profile = timing.block.profile.remapped(table, new_ids)
         timing.waits = remap_counts(timing.waits, new_ids)
         run.timing = timing
@@ -322,7 +345,8 @@ def _run_with_blocks(path: str, profile: Profile, state: RunState, selection: Se
         for time_range in {*ranges, *stack_ranges}
         if not _has_gap(state, *time_range)
     }
-    blocks = [complete[time_range] for time_range in ranges if time_range in complete]
+    no_stacks = Profile(StackTable())  # Metrics need none, and the recording's can then be freed.
+    blocks = [replace(complete[times], profile=no_stacks) for times in ranges if times in complete]
     stack_blocks = [complete[time_range] for time_range in stack_ranges if time_range in complete]
     if not blocks or not stack_blocks:
         raise UsageError(
@@ -358,6 +382,7 @@ def _run_with_blocks(path: str, profile: Profile, state: RunState, selection: Se
         host_load=read_host_load(state, start, end),
         routes=read_routes(state, run_start),
         possible_excess={} if traffic is None else possible_excess(traffic),
+        port_routes=frozenset(route.name for route in routes if route.is_port),
         timed_routes=frozenset(route.name for route in routes if not route.is_long_poll),
         long_polls=frozenset(route.name for route in routes if route.is_long_poll),
     )

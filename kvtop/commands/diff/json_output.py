@@ -16,6 +16,7 @@ from kvtop.commands.diff.gate import Verdict
 from kvtop.commands.diff.headline import headline, route_headline
 from kvtop.commands.diff.metrics import MetricChange
 from kvtop.commands.diff.model import Pair, Run
+from kvtop.commands.diff.route_metrics import RouteMetrics
 from kvtop.commands.diff.routes import RouteChange
 from kvtop.commands.diff.run_time import RunTimeChange
 from kvtop.diagnosis.model import Finding
@@ -72,6 +73,7 @@ def _details(comparison: Comparison, max_functions: int | None) -> dict[str, Any
     return {
         "culprit": _culprit(comparison.conclusion.culprit),
         "metrics": [_metric(row, alpha) for row in comparison.metrics],
+        "route_metrics": [_route_metrics(route) for route in comparison.by_route],
         "routes": [_route(route) for route in comparison.routes],
         "functions": [
             {
@@ -81,6 +83,15 @@ def _details(comparison: Comparison, max_functions: int | None) -> dict[str, Any
             }
             for function in comparison.functions[:max_functions]
         ],
+    }
+
+
+def _route_metrics(route: RouteMetrics) -> dict[str, Any]:
+    return {
+        "route": route.name,
+        "judgment": None if route.deciding is None else route.deciding.judgment,
+        "before": to_builtins(route.before),
+        "after": to_builtins(route.after),
     }
 
 

@@ -20,15 +20,10 @@ from kvtop.commands.diff.functions import (
     group_change,
 )
 from kvtop.commands.diff.host_load import BusierHost
-from kvtop.commands.diff.metrics import Judgment, MetricChange, Role
-from kvtop.commands.diff.model import CPU_TIME, LATENCIES, RUN_TIME, Pair
+from kvtop.commands.diff.metrics import MIN_NOTABLE_RATIO, Judgment, MetricChange, Role
+from kvtop.commands.diff.model import CPU_PER_OPERATION, CPU_TIME, LATENCIES, RUN_TIME, Pair
 from kvtop.commands.diff.routes import RouteChange
 from kvtop.commands.diff.run_time import Seconds
-
-_MIN_NOTABLE_RATIO = 1.1
-"""A metric's change is notable only if the larger value divided by the smaller exceeds this ratio.
-A smaller change may be run-to-run variation, which one run per side cannot measure.
-"""
 
 
 class Judge(Struct, frozen=True):
@@ -64,7 +59,7 @@ class Judge(Struct, frozen=True):
             return row.direction  # An outage is so uneven that its blocks look like noise.
         if not row.is_beyond_noise(self.alpha):
             return Judgment.UNCLEAR if _is_large(row) else Judgment.SAME
-        is_notable = row.ratio > _MIN_NOTABLE_RATIO
+        is_notable = row.ratio > MIN_NOTABLE_RATIO
         if _is_large(row) or (is_notable and self.added_work):
             return row.direction
         if not self.pair.independent:
@@ -98,18 +93,28 @@ def _is_large(row: MetricChange) -> bool:
     if row.metric.name in (RUN_TIME, CPU_TIME):
         return Seconds(row.change.before.value, row.change.after.value).is_notable
     if row.change.p is None and row.metric.role.is_outcome:
-        return row.ratio > _MIN_NOTABLE_RATIO
+        return row.ratio > MIN_NOTABLE_RATIO
     return row.is_major_failure or row.ratio > MAX_DRIFT
 
 
 def changes_of_work(
-    normalizer: Normalizer, culprit: Culprit | None, routes: Sequence[RouteChange], alpha: float
+    normalizer: Normalizer,
+    culprit: Culprit | None,
+    routes: Sequence[RouteChange],
+    metrics: Sequence[MetricChange],
+    alpha: float,
 ) -> set[bool]:
     """Return the directions in which the program's own work changed: True for more, False for less.
 
     ``routes`` must exclude the routes whose change a busier host explains.
     """
     changes = {route.is_worse for route in routes}
+    for row in metrics:
+        is_cpu = (
+            row.metric.name == normalizer.pair.term_for(CPU_PER_OPERATION) and row.metric.better
+        )
+        if is_cpu and row.ratio > MAX_DRIFT and row.is_beyond_noise(alpha):
+            changes.add(row.is_worse)
     if culprit is not None and _is_beyond_drift(normalizer, culprit.function, alpha):
         changes.add(culprit.function.total_time.delta > 0)
     return changes
@@ -118,7 +123,7 @@ def changes_of_work(
 def _is_beyond_drift(normalizer: Normalizer, function: FunctionChange, alpha: float) -> bool:
     """Return whether a function changed by more than a uniformly slower host could explain."""
     less, more = sorted(side.rate for side in normalizer.sides)
-    if abs(function.total_time.delta) < (_MIN_NOTABLE_RATIO - 1) * less:
+    if abs(function.total_time.delta) < (MIN_NOTABLE_RATIO - 1) * less:
         return False
     if normalizer.basis in (Basis.RUN, Basis.OPERATION) and more > MAX_DRIFT * less:
         return True

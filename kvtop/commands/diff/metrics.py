@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from kvtop.commands.diff.functions import MAX_DRIFT
 from kvtop.commands.diff.model import (
     CPU,
+    CPU_PER_OPERATION,
     CPU_TIME,
     ERRORS,
     FAILED,
@@ -26,7 +27,7 @@ from kvtop.commands.diff.model import (
     Pair,
     Run,
 )
-from kvtop.commands.diff.ranks import can_rank, difference_of_medians
+from kvtop.commands.diff.ranks import by_separation, can_rank, difference_of_medians
 from kvtop.model.events import ThreadState
 from kvtop.model.profile.statistics import Difference, Estimate, Observation, difference, estimate
 from kvtop.util.formatting import duration_text, number, percent_text, size_text
@@ -40,6 +41,10 @@ a CPU or the GIL depend on what else is running."""
 _ROUTINE_COUNTERS = "context-switches", "cpu-migrations", "page-faults"
 """perf counters that are printed only with ``--full``, because they follow from the load and the
 scheduler and seldom suggest a fix."""
+MIN_NOTABLE_RATIO = 1.1
+"""A metric's change is notable only if the larger value divided by the smaller exceeds this ratio.
+A smaller change may be run-to-run variation, which one run per side cannot measure.
+"""
 MAJOR_FAILURE = 0.05
 """Change in the share of failed requests at which two runs no longer count as doing the same work.
 One more node being down also exceeds this threshold."""
@@ -138,6 +143,21 @@ class MetricChange(Struct, frozen=True):
     judgment: Judgment = Judgment.SAME
     """The verdict on this change, which `kvtop.commands.diff.judge` sets later."""
 
+    def without_direction(self) -> MetricChange:
+        """Return a copy for which neither a rise nor a drop is better."""
+        return replace(self, metric=replace(self.metric, better=None))
+
+    def judged(self, judgment: Judgment) -> MetricChange:
+        """Return a copy with a judgment, and without a confidence interval that contradicts it.
+
+        A change can be certain although the t-test, which gives the interval, is too weak for it:
+        see `is_far_apart` and `is_shown_by_work`.
+        """
+        change = self.change
+        if judgment.is_certain and change.may_be_zero:
+            change = replace(change, low=None, high=None)
+        return replace(self, change=change, judgment=judgment)
+
     def is_beyond_noise(self, alpha: float) -> bool | None:
         """Return whether the change exceeds the noise, or None if it cannot be tested."""
         if self.is_shown_by_work or self.is_far_apart:
@@ -191,25 +211,31 @@ def metric_changes(pair: Pair, confidence: float) -> list[MetricChange]:
         is_bound = any(metric.name in run.possible_excess for run in pair.runs)
         if before.value or after.value or (metric.role is Role.FAILURE and not is_bound):
             change = difference(before, after, confidence, pair.independent)
-            is_far_apart = _are_far_apart(metric, pair)
-            row = MetricChange(_adapted(metric, pair), change, is_far_apart=is_far_apart)
+            blocks = _values_of_blocks(metric, pair)
+            row = MetricChange(_adapted(metric, pair), change, is_far_apart=_are_far_apart(*blocks))
+            if row.ratio > MAX_DRIFT and not row.significant(1 - confidence):
+                row = replace(row, change=by_separation(change, *blocks, 1 - confidence))
             changes.append(_by_ranks(row, pair, 1 - confidence))
     return changes
 
 
-def _are_far_apart(metric: Metric, pair: Pair) -> bool:
-    """Return whether two runs differ by over a factor of `MAX_DRIFT` in all their time blocks.
-
-    This check exists because a short recording has too few blocks for a t-test to confirm even a
-    tenfold change. Two runs of the same program hardly ever differ this much. The result is False
-    if a side has several runs.
-    """
+def _values_of_blocks(metric: Metric, pair: Pair) -> tuple[list[float], list[float]]:
+    """Return a metric's value in each time block of two runs; none if a side has several runs."""
     if pair.independent or metric.needs_several_runs:
-        return False
+        return [], []
     before, after = (
         [block.amount / block.exposure for block in metric.observations(side[0].blocks)]
         for side in pair.sides
     )
+    return before, after
+
+
+def _are_far_apart(before: Sequence[float], after: Sequence[float]) -> bool:
+    """Return whether two runs differ by over a factor of `MAX_DRIFT` in all their time blocks.
+
+    This check exists because a short recording has too few blocks for any test to confirm even a
+    tenfold change. Two runs of the same program hardly ever differ this much.
+    """
     if min(len(before), len(after)) < _MIN_BLOCKS_FAR_APART:
         return False
     return min(before) > MAX_DRIFT * max(after) or min(after) > MAX_DRIFT * max(before)
@@ -243,7 +269,7 @@ def _adapted(metric: Metric, pair: Pair) -> Metric:
 def _has_direction(metric: Metric, pair: Pair) -> bool:
     if pair.has_other_exit_status:  # A run that failed may have done less.
         return False
-    if metric.role is Role.THROUGHPUT:  # Unknown clients may simply have asked for less.
+    if metric.role is Role.THROUGHPUT:  # For other clients, `LoadChange` decides.
         return not pair.has_other_load and all(run.offered_loads for run in pair.runs)
     # Under a higher load, more operations share each batch and the fixed costs.
     return not (metric.role is Role.COST and pair.has_other_load)
@@ -315,7 +341,7 @@ _STANDARD_METRICS = (
     Metric("p99", _gauge("p99"), Role.TIME, format=duration_text),
     Metric("p99.9", _gauge("p99.9"), Role.EXTRA, format=duration_text),
     Metric(CPU_TIME, _gauge(CPU_TIME), Role.COST, format=duration_text, needs_several_runs=True),
-    Metric("cpu/op", _ratio(CPU, OPS), Role.COST, format=duration_text),
+    Metric(CPU_PER_OPERATION, _ratio(CPU, OPS), Role.COST, format=duration_text),
     _CORES,
     Metric(
         MEMORY,

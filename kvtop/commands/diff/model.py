@@ -37,10 +37,13 @@ QUANTILES = 0.5, 0.99, 0.999
 
 # Keys of `Block.gauges`.
 LATENCIES = ("p50", "p99", "p99.9")
+MEAN_LATENCY = "mean latency"
 FAILED = "failed/req"
 """The key for the share of a server's requests that failed; see `Outcomes`."""
 FAILED_OPERATIONS = "errors/op"
 """The name of the metric for a store's failed operations, which `ERRORS` counts."""
+CPU_PER_OPERATION = "cpu/op"
+"""The name of the metric for the CPU time of a request or an operation."""
 NODES_DOWN = "nodes down"
 """The key in `Block.gauges` for the number of cluster members that were down at some time."""
 MEMORY = "rss"
@@ -118,6 +121,18 @@ class Block(Struct):
     """The number of samples per unit of stack weight, or 0 if unknown."""
     period: float = 0.0
     """The block's sampling period, or 0 if unknown. The sampling rate may change within a run."""
+    routes: dict[str, Block] = field(default_factory=dict)
+    """The requests, latencies and failures of each of a server's busiest routes, by name."""
+
+    def gauge(self, name: str) -> float:
+        """Return the value of one of `gauges`, or 0 if it was not measured."""
+        weighted_sum, weight = self.gauges.get(name, (0.0, 0.0))
+        return weighted_sum / weight if weight else 0.0
+
+    @property
+    def request_seconds(self) -> float:
+        """The sum of the latencies of all requests, or 0 if it is unknown."""
+        return self.gauges.get(MEAN_LATENCY, (0.0, 0.0))[0]
 
     @property
     def samples(self) -> int:
@@ -125,7 +140,9 @@ class Block(Struct):
         return self.profile.total
 
     def set_latencies(self, histogram: Histogram) -> None:
-        """Set the p50, p99 and p99.9 gauges from a histogram of request latencies."""
+        """Set the mean and the percentiles from a histogram of request latencies."""
+        if histogram.count:
+            self.gauges[MEAN_LATENCY] = histogram.total_seconds(), histogram.count
         for name, share in zip(LATENCIES, QUANTILES, strict=True):
             if latency := histogram.quantile(share):
                 self.gauges[name] = latency * histogram.count, histogram.count
@@ -181,8 +198,6 @@ class RouteRun(Struct, frozen=True):
 
     whole: RouteBlock
     blocks: Sequence[RouteBlock]
-    is_port: bool
-    """Whether the route stands for all requests to a port, and is named after that port."""
     counts_calls: bool
     """Whether all outgoing calls were observed for at least one request."""
     unattributed_share: float
@@ -240,6 +255,8 @@ class Run(Struct):
     """
     possible_excess: Mapping[str, float] = field(default_factory=dict)
     """For each metric whose value is only a lower bound, how much higher the truth may be."""
+    port_routes: frozenset[str] = frozenset()
+    """The routes that stand for all requests to a port, and are named after that port."""
     timed_routes: frozenset[str] = frozenset()
     """The routes whose requests count toward the latencies and the failures."""
     long_polls: frozenset[str] = frozenset()
@@ -356,6 +373,12 @@ class Pair(Struct, frozen=True):
     def counts_requests(self) -> bool:
         """Whether all runs are of a server, so that operations are called requests."""
         return all(run.counts_requests for run in self.runs)
+
+    @property
+    def common_routes(self) -> list[str]:
+        """The routes of which all runs have requests."""
+        names = self.after[0].whole.routes
+        return [name for name in names if all(name in run.whole.routes for run in self.runs)]
 
     @property
     def is_contended(self) -> bool:

@@ -14,6 +14,8 @@ from itertools import product
 from math import ceil, comb
 from statistics import median
 
+from msgspec.structs import replace
+
 from kvtop.model.profile.statistics import Difference, Estimate
 
 _MIN_RUNS = 8
@@ -34,6 +36,24 @@ def difference_of_medians(before: Sequence[float], after: Sequence[float]) -> Di
         return Difference(old, new, 0.0, p=1.0)
     relative = new.value / old.value - 1 if old.value else None
     return Difference(old, new, relative, p=_two_sided_p(before, after))
+
+
+def by_separation(
+    change: Difference, before: Sequence[float], after: Sequence[float], alpha: float
+) -> Difference:
+    """Return ``change`` with the rank test's result, if the values of the sides do not overlap.
+
+    One slow time block can widen the interval of a t-test until it includes no change, although
+    every block of one run is faster than every block of the other. The rank test's interval then
+    runs from the smallest to the largest ratio of two blocks (Hodges and Lehmann, 1963).
+    """
+    p = 2 / comb(len(before) + len(after), len(before))
+    if p >= alpha or change.relative is None or min(before) <= 0:
+        return change
+    low, high = min(after) / max(before) - 1, max(after) / min(before) - 1
+    # The change is that of the whole runs, which the blocks do not quite cover.
+    result = replace(change, low=min(low, change.relative), high=max(high, change.relative), p=p)
+    return change if result.may_be_zero else result
 
 
 def _two_sided_p(before: Sequence[float], after: Sequence[float]) -> float:

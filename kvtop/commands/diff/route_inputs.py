@@ -14,16 +14,11 @@ from kvtop.analysis.requests.routes import Route, Traffic, measure_traffic
 from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import RouteTable, Row
 from kvtop.commands.diff.model import MAX_UNATTRIBUTED_SHARE, RouteBlock, RouteCost, RouteRun, Run
-from kvtop.commands.diff.time_blocks import MAX_BLOCKS
+from kvtop.commands.diff.time_blocks import MAX_BLOCKS, MAX_ROUTES
 from kvtop.diagnosis.wording.phrases import function_name
 from kvtop.diagnosis.wording.rows import is_query, row_phrase
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.state.run_state import RunState
-
-_MAX_ROUTES = 20
-"""Maximum number of routes to compare. The routes with the most time are chosen. The limit is above
-the number of routes that the collector examines each second.
-"""
 
 
 def read_routes(state: RunState, start: float) -> dict[str, RouteRun]:
@@ -34,13 +29,12 @@ def read_routes(state: RunState, start: float) -> dict[str, RouteRun]:
     functions = FunctionFinder(state, SampleFilter(start))
     blocks = list(_blocks(state, start))
     routes = {}
-    for route in filter(_has_table, whole.routes[:_MAX_ROUTES]):
+    for route in filter(_has_table, whole.routes[:MAX_ROUTES]):
         parts = (block.route(route.name) for block in blocks)
         own = (request for request in whole.requests if request.name == route.name)
         routes[route.name] = RouteRun(
             _costs(route, functions.named(route.table)),
             [_costs(part, part.table) for part in parts if part is not None and _is_known(part)],
-            is_port=route.is_port,
             counts_calls=any(request.calls is not None for request in own),
             unattributed_share=_unattributed_share(route.table),
         )
@@ -53,13 +47,14 @@ def match_ports(runs: Sequence[Run]) -> None:
     A port route stands for all requests to a port whose traffic cannot be decoded. Nothing changes
     unless every run has exactly one port route, because several ports cannot be paired.
     """
-    ports = [[name for name, route in run.routes.items() if route.is_port] for run in runs]
-    if any(len(names) != 1 for names in ports):
+    if any(len(run.port_routes) != 1 for run in runs):
         return
+    [common] = runs[-1].port_routes
     for run in runs:
-        run.routes = {
-            ports[-1][0] if route.is_port else name: route for name, route in run.routes.items()
-        }
+        names = dict.fromkeys(run.port_routes, common)
+        run.routes = {names.get(name, name): route for name, route in run.routes.items()}
+        for block in (run.whole, *run.blocks):
+            block.routes = {names.get(name, name): route for name, route in block.routes.items()}
 
 
 def _blocks(state: RunState, start: float) -> Iterator[Traffic]:

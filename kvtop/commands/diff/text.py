@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from itertools import compress
 from math import isinf
 
 from msgspec import Struct
 
+from kvtop.cli.gate_status import GateStatus
 from kvtop.commands.diff.comparison import Comparison
 from kvtop.commands.diff.functions import Basis, FunctionChange
-from kvtop.commands.diff.gate import GateStatus, Verdict
+from kvtop.commands.diff.gate import Verdict
 from kvtop.commands.diff.headline import headline, outline_rows
 from kvtop.commands.diff.metrics import Judgment, MetricChange, Role
 from kvtop.commands.diff.model import MEMORY, Run
+from kvtop.commands.diff.route_metrics import RouteMetrics
 from kvtop.commands.diff.routes import RouteChange, RowChange
 from kvtop.model.profile.request_labels import shorten_request
 from kvtop.model.profile.statistics import Difference
@@ -32,12 +33,13 @@ from kvtop.report.blocks import (
 )
 from kvtop.report.tables.functions import location_cell
 from kvtop.report.tables.route_table import MIN_SHARE_OF_ROW, calls_text
-from kvtop.util.formatting import amount, duration_text, number, plural, rounded_number
+from kvtop.util.formatting import MISSING, amount, duration_text, number, plural, rounded_number
 from kvtop.util.sanitize import safe_text
 
 _MAX_SYMBOL_LENGTH = 120
 _MAX_ROUTE_TABLES = 3
 _MAX_ROUTE_ROWS = 6
+_MAX_LISTED_ROUTES = 8
 _ICONS = {GateStatus.PASS: "✅", GateStatus.FAIL: "❌", GateStatus.INCONCLUSIVE: "⚠️"}
 
 
@@ -64,13 +66,29 @@ _SAMPLE_UNITS = {
 def comparison_blocks(comparison: Comparison, max_functions: int, is_full: bool) -> Iterator[Block]:
     """Yield the text report: headline, verdicts, changes and their causes, inputs, and notes."""
     yield Headline(headline(comparison))
+    yield from result_blocks(comparison, is_full)
+    yield from cause_blocks(comparison, max_functions, is_full)
+    yield Text("")
+    yield from input_blocks(comparison)
+
+
+def result_blocks(comparison: Comparison, is_full: bool) -> Iterator[Block]:
+    """Yield what has changed: the verdicts, the warnings, the metrics and the table by route."""
     yield Items([_verdict(comparison, verdict) for verdict in comparison.verdicts])
     yield Items(list(_own_warnings(comparison)))
     yield _metrics_table(comparison, is_full)
+    yield from _table_by_route(comparison, is_full)
+
+
+def cause_blocks(comparison: Comparison, max_functions: int, is_full: bool) -> Iterator[Block]:
+    """Yield where time was added or saved: the call tree, the routes' time and the functions."""
     yield Tree(outline_rows(comparison))
     yield from map(_route_table, comparison.routes[: None if is_full else _MAX_ROUTE_TABLES])
     yield from _function_table(comparison, max_functions)
-    yield Text("")
+
+
+def input_blocks(comparison: Comparison) -> Iterator[Block]:
+    """Yield what was compared and how, and the caveats."""
     yield Items(list(_inputs(comparison)))
     for note in comparison.notes:
         yield Text(f"note: {note}.", muted=True)
@@ -98,7 +116,7 @@ def _change_text(verdict: Verdict) -> str:
     if verdict.condition.in_seconds:
         return f"{'-' if verdict.change < 0 else '+'}{duration_text(abs(verdict.change))}"
     if verdict.condition.in_points:
-        return f"{100 * verdict.change:+.2f} pp"
+        return f"{100 * verdict.change:+z.2f} pp"
     return _relative_text(verdict.change)
 
 
@@ -186,13 +204,7 @@ def _route_table(route: RouteChange) -> Table:
     rows = [_route_row(title, rows) for title, rows in (*groups, ("total", route.rows))]
     columns = number_columns("Before", "After", "Calls before", "Calls after")
     caption = f"Time per request ({safe_text(route.name, _MAX_SYMBOL_LENGTH)})"
-    return _without_empty_columns(Table(columns + text_columns("Spent on"), rows, caption))
-
-
-def _without_empty_columns(table: Table) -> Table:
-    used = [any(cells) for cells in zip(*table.rows, strict=True)]
-    rows = [list(compress(row, used)) for row in table.rows]
-    return Table(list(compress(table.columns, used)), rows, table.caption)
+    return Table(columns + text_columns("Spent on"), rows, caption).without_empty_columns()
 
 
 def _route_row(title: str, rows: Sequence[RowChange]) -> list[str]:
@@ -209,7 +221,7 @@ def _metrics_table(comparison: Comparison, is_full: bool) -> Table:
             row.metric.format(row.change.before.value),
             row.metric.format(row.change.after.value),
             _relative_text(row.change.relative),
-            "" if row.judgment is Judgment.UNCLEAR else _interval_text(row.change),
+            _interval_text(row.change) if _shows_interval(row) else "",
             row.judgment,
         ]
         for row in comparison.metrics
@@ -217,7 +229,43 @@ def _metrics_table(comparison: Comparison, is_full: bool) -> Table:
     ]
     interval = f"{100 * comparison.confidence:g}% interval"
     numbers = number_columns("Before", "After", "Change", interval)
-    return _without_empty_columns(Table(text_columns("Metric") + numbers + text_columns(""), rows))
+    return Table(text_columns("Metric") + numbers + text_columns(""), rows).without_empty_columns()
+
+
+def _shows_interval(row: MetricChange) -> bool:
+    """Return whether the interval supports the judgment, which allows for more kinds of noise."""
+    return row.judgment.is_certain or (row.judgment is Judgment.SAME and row.change.may_be_zero)
+
+
+def _table_by_route(comparison: Comparison, is_full: bool) -> Iterator[Block]:
+    """Yield a row for each route. Unless ``is_full``, that needs two routes and a change."""
+    routes = comparison.by_route
+    changed = [route for route in routes if route.deciding and route.deciding.judgment.is_certain]
+    is_same = comparison.conclusion.judgment is Judgment.SAME and not changed
+    if not is_full and (len(routes) <= 1 or is_same):
+        return
+    first = [*changed, *(route for route in routes if route not in changed)]
+    shown = [route for route in routes if is_full or route in first[:_MAX_LISTED_ROUTES]]
+    figures = number_columns(comparison.pair.term_for("ops/s"), "p50", "p99")
+    columns = code_columns("Route") + figures + text_columns("")
+    yield Table(columns, [_route_metrics_row(route) for route in shown])
+    if omitted := len(routes) - len(shown):
+        yield Text(f"Not shown: {plural(omitted, 'route')}; add --full.", muted=True)
+
+
+def _route_metrics_row(route: RouteMetrics) -> list[str]:
+    before, after = (
+        [MISSING] * 3
+        if side is None
+        else [number(side.rate), duration_text(side.p50), duration_text(side.p99)]
+        for side in (route.before, route.after)
+    )
+    figures = [f"{old} → {new}" for old, new in zip(before, after, strict=True)]
+    if (row := route.deciding) is None:
+        return [route.name, *figures, "only after" if route.before is None else "only before"]
+    is_failure = row.metric.role is Role.FAILURE
+    reason = f": {_both_values(row)}" if is_failure else ""
+    return [route.name, *figures, f"{row.judgment}{reason}"]
 
 
 def _function_table(comparison: Comparison, max_functions: int) -> Iterator[Block]:
@@ -260,7 +308,7 @@ def _relative_text(change: float | None) -> str:
     if change >= 1:
         return f"{rounded_number(1 + change)}×"
     # A confidence interval may extend below -100%, which no metric can.
-    return f"{max(change, -1):+.1%}"
+    return f"{max(change, -1):+z.1%}"
 
 
 def _interval_text(change: Difference) -> str:

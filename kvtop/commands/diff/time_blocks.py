@@ -38,6 +38,7 @@ from kvtop.model.profile.model import Profile
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.profile.scope import is_clock_event
 from kvtop.model.profile.series import Cumulative
+from kvtop.model.profile.stacks import StackTable
 from kvtop.model.state.history import RoleChange
 from kvtop.model.state.run_state import RunState
 from kvtop.util.sanitize import safe_text
@@ -48,6 +49,10 @@ correlated."""
 MAX_BLOCKS = 20
 """Maximum number of time blocks per run. 10 to 30 are enough, and more would only be more
 correlated (Schmeiser, 1982)."""
+MAX_ROUTES = 20
+"""Maximum number of routes to compare. The routes with the most time are chosen. The limit is above
+the number of routes that the collector examines each second.
+"""
 _MIN_PROCESS_COVERAGE = 0.8
 """The share of processes that must have runtime (such as Python) stack samples in a time block. A
 block with fewer is merged with its neighbor."""
@@ -113,6 +118,7 @@ class BlockReader:
     def __init__(self, state: RunState, selection: Selection, event: str) -> None:
         self._state = state
         self._globs = selection.targets
+        self._no_stacks = Profile(StackTable())
         self._load_intervals = _load_intervals(state)
         self.counts_requests = state.requests.are_seen_by_kernel and bool(self._load_intervals)
         self._has_histograms = state.requests.has_routes and bool(self._load_intervals)
@@ -240,8 +246,16 @@ class BlockReader:
 
     def _add_route_latencies(self, block: Block, start: float, end: float) -> None:
         traffic = measure_traffic(self._state, start, end)
-        if traffic is not None:
-            block.set_latencies(traffic.total.histogram)
+        if traffic is None:
+            return
+        block.set_latencies(traffic.total.histogram)
+        for route in traffic.routes[:MAX_ROUTES]:
+            if route.rate and route.p50 and not route.is_long_poll:
+                own = Block(block.seconds, self._no_stacks, {OPS: route.rate * block.seconds})
+                own.set_latencies(route.histogram)
+                if not traffic.is_from_clients:
+                    own.set_outcomes(route.estimated_outcomes)
+                block.routes[route.name] = own
 
     def _add_client_latencies(self, block: Block, start: float, end: float) -> None:
         for interval in self._load_intervals:

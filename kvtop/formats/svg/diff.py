@@ -89,6 +89,8 @@ class DiffMeta(Struct, frozen=True):
     noise: Noise | None = None
     """The measured sampling noise. If None, it is estimated for sample counts, and is unknown for
     other units."""
+    has_widths_of_before: bool = False
+    """Whether the flamegraph opens with the widths of the "before" profile."""
 
     @property
     def rate_suffix(self) -> str:
@@ -141,8 +143,7 @@ def write_svg_diff(
 ) -> str:
     """Return the SVG file that compares two profiles, both in ``meta.unit``.
 
-    The boxes are as wide as they are in ``after``. ``trimmed`` is the result of `trimmed_ids` for
-    both profiles; see `write_svg`.
+    ``trimmed`` is the result of `trimmed_ids` for both profiles; see `write_svg`.
     """
     meta = sanitize_meta(meta)
     are_counts = meta.unit == SAMPLES_UNIT and not diff.is_delta
@@ -168,7 +169,9 @@ def write_svg_diff(
         if not view.all_frames:
             before, after, notes = trimmed_before, trimmed_after, [*notes, HIDDEN_FRAMES_NOTE]
     drawn_before, drawn_after = trees(before, after, view.callers)
-    widths = _sum_of_trees(drawn_before, drawn_after) if diff.is_delta else drawn_after
+    widths = drawn_before if diff.has_widths_of_before else drawn_after
+    if diff.is_delta:
+        widths = _sum_of_trees(drawn_before, drawn_after)
     min_weight = min_drawn_weight(widths.total[ROOT])
 
     seconds = diff.effective_seconds
@@ -210,6 +213,7 @@ def _diff_settings(diff: DiffMeta, normalise: Normalise, noise: Noise) -> dict[s
         "alpha": 1 - noise.confidence,
         "legend": _legend(noise),
         "isDelta": diff.is_delta,
+        "widthBefore": diff.has_widths_of_before,
     }
 
 

@@ -51,7 +51,7 @@
     icicle: profile.view.inverted,
     reverse: profile.view.callers,
     allFrames: profile.view.all_frames,
-    widthBefore: false,
+    widthBefore: diff?.widthBefore ?? false,
     rates: diff?.rates ?? false,
   };
   const OPTION_NAMES = Object.keys(initialOptions);

@@ -104,6 +104,11 @@ class Difference(Struct, frozen=True):
         """The absolute change."""
         return self.after.value - self.before.value
 
+    @property
+    def may_be_zero(self) -> bool:
+        """Whether there is a confidence interval, and it includes no change at all."""
+        return self.low is not None and self.high is not None and self.low <= 0 <= self.high
+
 
 def estimate(observations: Sequence[Observation], independent: bool) -> Estimate:
     """Estimate total amount / total exposure, and the standard error of that ratio.

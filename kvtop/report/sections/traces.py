@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 
-from kvtop.analysis.threads.lock_holders import holders_of_rows
 from kvtop.analysis.threads.run_queue import run_queue_table
 from kvtop.model.events.trace import QueueRow, TraceCoverage, TraceReading, TraceView
-from kvtop.model.state.run_state import RunState, default_label
-from kvtop.report.blocks import Section, Table, Text, code_columns, number_columns
+from kvtop.report.blocks import Block, Section, Table, Text, code_columns, number_columns
 from kvtop.report.inputs import RecordedRun
 from kvtop.report.tables.trace_tables import (
     LAYOUTS,
     METRICS,
     TEXT_COLUMNS,
-    TraceLayout,
     TraceLine,
-    merged,
+    TraceResult,
+    trace_result,
 )
 from kvtop.util.formatting import (
     duration_text,
@@ -47,14 +45,34 @@ def trace_sections(recorded: RecordedRun) -> Iterator[Section]:
 
     If a kind of trace has several results, the one that covers the most time is shown.
     """
-    labels = {pid: label for label, pid in recorded.state.all_targets}
     for view, layout in LAYOUTS.items():
         if reading := _reading(recorded, view):
             description = _describe_coverage(reading.coverage, recorded.start)
             if layout.note:
                 description += f" {_capitalize(layout.note)}."
-            blocks = Text(description), _table(recorded.state, reading, labels, layout)
+            trace = trace_result(recorded.state, reading)
+            omits_rows = len(trace.lines) > _MAX_ROWS
+            caption = f"Top {_MAX_ROWS} of {len(trace.lines):,}" if omits_rows else ""
+            blocks = Text(description), _table(trace, _MAX_ROWS, caption)
             yield Section(str(view).replace("_", ""), layout.name, blocks)
+
+
+def trace_blocks(trace: TraceResult, max_rows: int) -> Iterator[Block]:
+    """Yield the table of a trace for a text report, with a caption that says what it covers."""
+    coverage, name = trace.coverage, LAYOUTS[trace.view].name
+    span = f"in {span_text(round(coverage.seconds, 1))}"
+    if not trace.lines:
+        yield Text(f"{name}: none traced {span}")
+        return
+    remarks = [span]
+    if coverage.share < _FULL_COVERAGE:
+        remarks.append(f"estimated from {percent_text(coverage.share, 0)} of that time")
+    if coverage.lost:
+        remarks.append(f"{plural(coverage.lost, 'event')} lost")
+    if len(trace.lines) > max_rows:
+        remarks.append(f"top {max_rows} of {len(trace.lines):,}")
+    table = _table(trace, max_rows, f"{name} ({', '.join(remarks)})")
+    yield table.without_empty_columns()
 
 
 def _reading(recorded: RecordedRun, view: TraceView) -> TraceReading | None:
@@ -79,24 +97,15 @@ def _describe_coverage(coverage: TraceCoverage, start: float) -> str:
     return f"{text}."
 
 
-def _table(
-    state: RunState, reading: TraceReading, labels: Mapping[int, str], layout: TraceLayout
-) -> Table:
-    def process_name(pid: int, comm: str) -> str:
-        return labels.get(pid) or default_label(comm, pid)
-
-    keys = max(layout.groupings, key=len)  # the most detailed grouping
-    lines = merged(reading.rows, keys, process_name, holders_of_rows(state, reading))
-    lines.sort(key=lambda line: (-line.total, -line.count, *(line.texts[key] for key in keys)))
-    lines.sort(key=lambda line: line.is_idle)
+def _table(trace: TraceResult, max_rows: int, caption: str) -> Table:
+    layout = LAYOUTS[trace.view]
     rows = [
-        [line.texts[key] for key in keys]
-        + [_format_metric(line, metric, reading.coverage) for metric in layout.metrics]
-        for line in lines[:_MAX_ROWS]
+        [line.texts[key] for key in trace.keys]
+        + [_format_metric(line, metric, trace.coverage) for metric in layout.metrics]
+        for line in trace.lines[:max_rows]
     ]
-    columns = code_columns(*(_capitalize(TEXT_COLUMNS[key].title) for key in keys))
+    columns = code_columns(*(_capitalize(TEXT_COLUMNS[key].title) for key in trace.keys))
     columns += number_columns(*map(_capitalize, layout.metrics.values()))
-    caption = f"Top {_MAX_ROWS} of {len(lines):,}" if len(lines) > _MAX_ROWS else ""
     return Table(columns, rows, caption)
 
 

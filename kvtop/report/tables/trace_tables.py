@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from kvtop.analysis.threads.lock_holders import MutexHolder
+from kvtop.analysis.threads.lock_holders import MutexHolder, holders_of_rows
 from kvtop.model.events.trace import (
     CONDITION,
     USER_MUTEX,
@@ -21,11 +21,13 @@ from kvtop.model.events.trace import (
     Row,
     SyscallRow,
     TraceCoverage,
+    TraceReading,
     TraceView,
 )
 from kvtop.model.profile.frames import Frame, make_frame
 from kvtop.model.profile.labels import object_name, strip_arguments
 from kvtop.model.profile.locations import short_path
+from kvtop.model.state.run_state import RunState, default_label
 
 ProcessNamer = Callable[[int, str], str]
 """Returns the label of a process, given its PID and command name."""
@@ -249,3 +251,28 @@ LAYOUTS = {
         "loads and stores that the processor sampled",
     ),
 }
+
+
+class TraceResult(Struct, frozen=True):
+    """The table of one trace view, as reports show it."""
+
+    view: TraceView
+    coverage: TraceCoverage
+    keys: Sequence[str]
+    """The text columns, by which the lines are grouped."""
+    lines: Sequence[TraceLine]
+    """The lines with the most time come first, and idle ones last."""
+
+
+def trace_result(state: RunState, reading: TraceReading) -> TraceResult:
+    """Merge the rows of a reading by the view's most detailed grouping."""
+    labels = {pid: label for label, pid in state.all_targets}
+
+    def process_name(pid: int, comm: str) -> str:
+        return labels.get(pid) or default_label(comm, pid) if pid else "(others)"
+
+    keys = max(LAYOUTS[reading.view].groupings, key=len)
+    lines = merged(reading.rows, keys, process_name, holders_of_rows(state, reading))
+    lines.sort(key=lambda line: (-line.total, -line.count, *(line.texts[key] for key in keys)))
+    lines.sort(key=lambda line: line.is_idle)
+    return TraceResult(reading.view, reading.coverage, keys, lines)

@@ -46,10 +46,13 @@ class StressFailed(Exception):
     """A worker process exited before it had finished."""
 
 
-def run_load(addresses: Mapping[int, NodeAddress], mix: Mix) -> dict[str, Any]:
+def run_load(
+    addresses: Mapping[int, NodeAddress], mix: Mix, latencies: Histogram | None = None
+) -> dict[str, Any]:
     """Run the load with one worker per CPU and return the combined results. Raises StressFailed.
 
-    The result's ``seconds`` runs from the start of the first worker to the end of the last.
+    The result's ``seconds`` runs from the start of the first worker to the end of the last. The
+    latency of each operation is also added to ``latencies``, if that is given.
     """
     workers = [
         _start_worker(addresses, replace(mix, clients=clients))
@@ -68,7 +71,12 @@ def run_load(addresses: Mapping[int, NodeAddress], mix: Mix) -> dict[str, Any]:
             # as a failure.
             with suppress(subprocess.TimeoutExpired):
                 worker.wait(_SECONDS_TO_EXIT)
-        return _combine(results)
+        latency = Histogram()
+        for result in results:
+            latency.merge(Histogram.from_json(result["latency"]))
+        if latencies is not None:
+            latencies.merge(latency)
+        return _combine(results, latency)
     finally:
         for worker in workers:
             worker.kill()
@@ -94,10 +102,7 @@ def _read_line(worker: subprocess.Popen[bytes]) -> bytes:
     return line
 
 
-def _combine(results: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    latency = Histogram()
-    for result in results:
-        latency.merge(Histogram.from_json(result["latency"]))
+def _combine(results: Sequence[dict[str, Any]], latency: Histogram) -> dict[str, Any]:
     began = min(result["began"] for result in results)
     seconds = max(result["ended"] for result in results) - began
     return {

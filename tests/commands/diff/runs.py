@@ -10,7 +10,17 @@ from kvtop.commands.diff.comparison import Comparison, compare
 from kvtop.commands.diff.fail_on import parse_condition
 from kvtop.commands.diff.host_load import HostLoad
 from kvtop.commands.diff.metrics import Judgment
-from kvtop.commands.diff.model import CPU, FAILED, MEMORY, OPS, Block, Pair, Run
+from kvtop.commands.diff.model import (
+    CPU,
+    FAILED,
+    MEAN_LATENCY,
+    MEMORY,
+    OPS,
+    Block,
+    Pair,
+    Run,
+    total_counts,
+)
 from kvtop.model.profile.frames import managed_frame
 from kvtop.model.profile.model import Profile
 from kvtop.model.profile.stacks import StackTable
@@ -33,11 +43,14 @@ class Service(Struct, frozen=True):
     offered_rate: float | None = None
     """The request rate that kvtop's own clients aim for, or None if the clients are unknown."""
     host: HostLoad | None = None
+    routes: Mapping[str, Service] = field(default_factory=dict)
+    noise: Sequence[float] = (1.0, 1.01) * (_BLOCKS // 2)
+    """The factor by which the rate and the latency of each block differ from the mean."""
 
     def run(self, table: StackTable) -> Run:
         blocks = [
-            self._block(table, 1, failed, 1 + 0.01 * (index % 2))
-            for index, failed in enumerate(self.failed)
+            self._block(table, 1, failed, noise)
+            for failed, noise in zip(self.failed, self.noise, strict=False)
         ]
         whole = self._block(table, _BLOCKS, sum(self.failed) / _BLOCKS, 1.0)
         loads = [] if self.offered_rate is None else [(8, self.offered_rate)]
@@ -61,7 +74,21 @@ class Service(Struct, frozen=True):
         gauges = {FAILED: (failed, 1.0), MEMORY: (self.memory, 1.0)}
         if self.latency is not None:
             gauges["p50"] = self.latency * noise, 1.0
-        return Block(seconds, Profile.from_counts(table, counts), totals, gauges)
+            gauges[MEAN_LATENCY] = self.latency * requests, requests
+        routes = {
+            name: route._block(table, seconds, route.failed[0], noise)
+            for name, route in self.routes.items()
+        }
+        for route in routes.values():
+            route.gauges["p99"] = route.gauges["p50"]
+        return Block(seconds, Profile.from_counts(table, counts), totals, gauges, routes=routes)
+
+
+def serving(**routes: Service) -> Service:
+    """Return a service whose requests are those of these routes."""
+    rate = sum(route.rate for route in routes.values())
+    latency = sum(route.rate * (route.latency or 0) for route in routes.values()) / rate
+    return Service(rate, latency, routes={f"GET /{name}": route for name, route in routes.items()})
 
 
 def _stack(table: StackTable, names: str) -> int:
@@ -78,7 +105,8 @@ def compared(
         [service.run(table) for service in ([side] if isinstance(side, Service) else side)]
         for side in (before, after)
     )
-    return compare(Pair(old, new, table), [parse_condition(text) for text in conditions])
+    pair = Pair(old, new, table, whole_stacks=(total_counts(old), total_counts(new)))
+    return compare(pair, [parse_condition(text) for text in conditions])
 
 
 def judgments(comparison: Comparison) -> dict[str, Judgment]:

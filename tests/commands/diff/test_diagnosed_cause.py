@@ -43,6 +43,18 @@ def test_a_cure_names_the_cause_that_the_old_run_had() -> None:
     assert line.endswith("; cause in the old run: GET /: 80% in save (shop.py:7)")
 
 
+def test_the_diagnosis_does_not_displace_what_the_tables_show_was_saved() -> None:
+    line = headline(compared(SLOW, [finding_in("save")], FAST, []))
+
+    assert "; render (shop.py) saved 10 ms of CPU per request; cause in the old run" in line
+
+
+def test_a_little_cpu_time_does_not_explain_a_long_wait() -> None:
+    waiting = Service(2, latency=0.400, cpu={"parse": 0.002, "render": 0.012})
+
+    assert "render" not in headline(compared(waiting, [], Service(2), []))
+
+
 def test_a_regression_names_a_limit_that_only_the_new_run_reaches() -> None:
     line = headline(compared(FAST, [], SLOW, [THROTTLED]))
 
@@ -50,7 +62,7 @@ def test_a_regression_names_a_limit_that_only_the_new_run_reaches() -> None:
 
 
 def test_the_finding_about_a_regression_has_the_diagnosed_function() -> None:
-    (finding,) = diff_findings(compared(FAST, [], SLOW, [finding_in("save")]))
+    *_, finding = diff_findings(compared(FAST, [], SLOW, [finding_in("save")]))
 
     assert finding.function is not None and finding.function.symbol == "save"
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.commands.diff.gate import GateStatus
+from kvtop.cli.gate_status import GateStatus
 from kvtop.commands.diff.headline import headline
 from kvtop.commands.diff.metrics import Judgment
 from kvtop.commands.diff.ranks import can_rank, difference_of_medians

@@ -12,7 +12,9 @@ from functools import partial
 
 from msgspec import Struct
 
+from kvtop.commands.store.bench.latencies import LatencyHook
 from kvtop.util.formatting import plural
+from kvtop.util.histogram import Histogram
 from kvtop.util.process import module_command
 from kvtop.workload.clerk.load import Mix
 from kvtop.workload.clerk.stress_worker import StressFailed, run_load
@@ -56,19 +58,21 @@ def _prepare(operation: str, clients: int) -> Timer:
     cluster = TemporaryCluster(Start(no_stress=True)).__enter__()
     atexit.register(cluster.close)
     if operation == "read":
-        _load(cluster, "write", _PRELOAD_CLIENTS, _PRELOAD_WRITES)
-    return partial(_load, cluster, operation, clients)
+        _load(cluster, "write", _PRELOAD_CLIENTS, _PRELOAD_WRITES, Histogram())
+    return lambda rounds: _load(cluster, operation, clients, rounds, LatencyHook.histogram)
 
 
-def _load(cluster: TemporaryCluster, operation: str, clients: int, operations: int) -> float:
+def _load(
+    cluster: TemporaryCluster, operation: str, clients: int, operations: int, latencies: Histogram
+) -> float:
     """Return the seconds that the clients need to run this many operations in total.
 
-    Reads are linearizable.
+    The latency of each operation is added to ``latencies``. Reads are linearizable.
     """
     reads, writes = (1, 0) if operation == "read" else (0, 1)
     per_client = math.ceil(operations / clients)
     mix = Mix(clients, reads, writes, value_size=VALUE_SIZE, keys=KEYS, operations=per_client)
-    result = run_load(cluster.addresses, mix)
+    result = run_load(cluster.addresses, mix, latencies)
     if result["errors"]:
         raise StressFailed(f"{result['errors']:,} operations failed")
     return float(result["seconds"]) * operations / int(result["operations"])

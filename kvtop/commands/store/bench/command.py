@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import subprocess
 import sys
-import tempfile
 from collections.abc import Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -24,14 +23,17 @@ from kvtop.workload.supervisor.temporary_cluster import ClusterError
 
 TAKES_COMMAND = True  # The arguments after -- are passed to pyperf.
 _DESCRIPTION = """\
-Benchmark the store from its clients' side, with pyperf. Options after -- go to pyperf.
-A full run takes several minutes. With -- --fast, it takes about half as long.
+Measure the store's operations a second and p99 latency from its clients' side, with pyperf.
+Options after -- go to pyperf. A full run takes several minutes, and half as long with -- --fast.
 
   kvtop bench --list
   kvtop bench 'cluster.write.*' -- --fast -o before.json
   kvtop bench cluster.write.8 --baseline before.json --fail-on 5
   kvtop bench cluster.write.8 --profile now              now/cluster.write.8.kvtop and .svg
   kvtop bench cluster -- --help                          list pyperf's options
+
+Exit codes with --fail-on: 0 if no benchmark is past the limit; 1 if one is past it and the change
+is significant; 2 if one is past it but the change may be noise, or on bad usage.
 """
 
 
@@ -47,7 +49,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--fail-on",
         type=number(0, 1e6, PERCENT),
         metavar="PERCENT",
-        help="with --baseline: exit with 1 on a significant slowdown of more than this",
+        help="with --baseline: fail if a benchmark is slower by more than this",
     )
     add(
         "--profile", type=user_path, metavar="DIR", help="also save a recording and flamegraph here"
@@ -56,7 +58,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace, suite: Suite = CLUSTER) -> int:
     """Measure, profile and compare; return the exit code. Raises UsageError."""
-    from kvtop.commands.store.bench.runner import measure  # --help must not wait for pyperf
+    # --help must not wait for pyperf.
+    from kvtop.commands.store.bench import results
+    from kvtop.commands.store.bench.runner import measure
 
     if arguments.fail_on is not None and arguments.baseline is None:
         raise UsageError("--fail-on needs --baseline FILE.")
@@ -64,8 +68,11 @@ def run(arguments: argparse.Namespace, suite: Suite = CLUSTER) -> int:
     if arguments.list:
         print_blocks(Items([Item(name, suite.benchmarks[name].description) for name in names]))
         return 0
-    if arguments.baseline is not None:
-        _check_baseline(arguments.baseline)  # Fail now, not after half an hour of measuring.
+    baseline = None
+    if arguments.baseline is not None:  # Fail now, not after half an hour of measuring.
+        baseline = results.read_results(arguments.baseline)
+        if arguments.fail_on is not None:
+            results.require_in_baseline(baseline, names)
     try:
         measured = measure(suite, names, arguments.command, arguments.baseline)
     except (RuntimeError, OSError, ClusterError, StressFailed) as error:
@@ -79,12 +86,10 @@ def run(arguments: argparse.Namespace, suite: Suite = CLUSTER) -> int:
         for name in names:
             if exit_code := _profile(suite, name, arguments.profile):
                 return exit_code
-    if arguments.baseline is None:
+    if baseline is None:
+        results.print_results(results.results_of(measured))
         return 0
-    with tempfile.TemporaryDirectory(prefix="kvtop-bench-") as scratch:
-        current = Path(scratch, "now.json")
-        measured.dump(str(current))
-        return compare(arguments.baseline, current, arguments.fail_on)
+    return results.compare(baseline, results.results_of(measured), arguments.fail_on).exit_code
 
 
 def select_benchmarks(patterns: Sequence[str], all_names: Sequence[str]) -> list[str]:
@@ -106,17 +111,6 @@ def select_benchmarks(patterns: Sequence[str], all_names: Sequence[str]) -> list
     return [name for name in all_names if any(name in names for names in matches.values())]
 
 
-def _check_baseline(baseline: Path) -> None:
-    import pyperf  # type: ignore[import-untyped]
-
-    try:
-        pyperf.BenchmarkSuite.load(str(baseline))
-    except OSError as error:
-        raise UsageError(f"cannot read {baseline}: {error.strerror}.") from error
-    except (ValueError, KeyError, TypeError, AttributeError) as error:
-        raise UsageError(f"{baseline} is not a pyperf result.") from error
-
-
 def _profile(suite: Suite, name: str, directory: Path) -> int:
     """Profile a benchmark, and return the exit code of the first step that failed, or 0.
 
@@ -135,25 +129,3 @@ def _profile(suite: Suite, name: str, directory: Path) -> int:
     if flame.returncode == 0:
         write_new_file(flamegraph, flame.stdout)
     return flame.returncode
-
-
-def compare(before: Path, current: Path, percent: float | None) -> int:
-    """Print pyperf's comparison; return 1 if a benchmark slowed by more than ``percent``."""
-    import pyperf
-
-    old, new = (pyperf.BenchmarkSuite.load(str(path)).get_metadata() for path in (before, current))
-    for key in ("hostname", "cpu_model_name", "python_version"):
-        if old.get(key) != new.get(key):
-            difference = safe_text(f"{key} {old.get(key)}, now {new.get(key)}", 200)
-            print(f"kvtop: warning: the baseline has a different {difference}.", file=sys.stderr)
-    command = (*module_command("pyperf"), "compare_to", "--group-by-speed")
-    comparison = subprocess.run(
-        [*command, f"--min-speed={percent or 0}", before, current],
-        stdout=subprocess.PIPE,
-        text=True,
-        check=False,
-    )
-    print(comparison.stdout, end="")
-    # pyperf prints the group of slower benchmarks first.
-    slower = percent is not None and comparison.stdout.startswith("Slower (")
-    return 1 if comparison.returncode or slower else 0

@@ -20,6 +20,7 @@ import pyperf  # type: ignore[import-untyped]
 from kvtop import __version__
 from kvtop.cli.file_guard import Output, check_outputs
 from kvtop.commands.store.bench.benchmark import Suite
+from kvtop.commands.store.bench.latencies import LatencyHook
 from kvtop.linux.output_files import open_own_file, write_file, write_new_file
 from kvtop.util.formatting import plural
 from kvtop.util.process import die_with_parent
@@ -36,13 +37,15 @@ def measure(
     """
     _, *program_args = suite.command
     runner = pyperf.Runner(
-        program_args=(*program_args, *names, "--"), metadata={"kvtop_version": __version__}
+        program_args=(*program_args, *names, "--"),
+        metadata={"kvtop_version": __version__},
+        hooks=[LatencyHook],
     )
     if "--help" not in pyperf_options:
         # Keep the error for an invalid option short.
         runner.argparser.usage = "kvtop bench NAME ... -- [pyperf options, see --help]"
     runner.argparser.prog = "kvtop bench"
-    runner.argparser.set_defaults(inherit_environ=["TMPDIR"])
+    runner.argparser.set_defaults(inherit_environ=["TMPDIR"], hook=[LatencyHook.name])
     if runner.parse_args(list(pyperf_options)).worker:
         # Turn SIGTERM into an exception, so that files and clusters are cleaned up.
         signal.signal(signal.SIGTERM, signal.default_int_handler)

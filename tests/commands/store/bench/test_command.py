@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -11,8 +12,9 @@ import pytest
 
 from benchmarks.micro.__main__ import BENCHMARKS
 from kvtop.cli.main import main
+from kvtop.commands.store.bench import results
 from kvtop.commands.store.bench.benchmark import CLUSTER
-from kvtop.commands.store.bench.command import compare, select_benchmarks
+from kvtop.commands.store.bench.command import select_benchmarks
 from tests.collectors.helpers import installed
 from tests.environment import needs_perf
 
@@ -28,9 +30,11 @@ def bench(*argv: str | Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, check=False)
 
 
-def fake_results(path: Path, means: dict[str, float], host: str = "here") -> Path:
-    """Write a pyperf result with twenty values per benchmark, 2% apart."""
-    spread = [1 + 0.02 * (number % 3 - 1) for number in range(20)]
+def fake_results(
+    path: Path, means: dict[str, float], host: str = "here", noise: float = 0.02
+) -> Path:
+    """Write a pyperf result with twenty values per benchmark, which are ``noise`` apart."""
+    spread = [1 + noise * (number % 3 - 1) for number in range(20)]
     pyperf.BenchmarkSuite(
         [
             pyperf.Benchmark(
@@ -47,6 +51,10 @@ def fake_results(path: Path, means: dict[str, float], host: str = "here") -> Pat
         ]
     ).dump(str(path))
     return path
+
+
+def compare(before: Path, now: Path, percent: float | None) -> int:
+    return results.compare(*map(results.read_results, (before, now)), percent).exit_code
 
 
 def test_a_real_run_writes_a_result_that_serves_as_a_baseline(tmp_path: Path) -> None:
@@ -70,6 +78,26 @@ def test_the_default_run_measures_every_benchmark(tmp_path: Path) -> None:
 
     assert (result.returncode, result.stderr) == (0, "")
     assert pyperf.BenchmarkSuite.load(str(saved)).get_benchmark_names() == list(CLUSTER.benchmarks)
+    for name, stored in results.read_results(saved).items():
+        assert re.search(rf"(?m)^{name} +[\d,.]+ +[\d.]+ [µm]?s +[\d.]+ [µm]?s$", result.stdout)
+        assert stored.p99 is not None and stored.p99 >= stored.cost.value / 2
+
+
+def test_a_noisy_change_past_the_limit_is_inconclusive(tmp_path: Path, capfd: Capture) -> None:
+    before = fake_results(tmp_path / "before.json", {"write": 1.0}, noise=0.7)
+    now = fake_results(tmp_path / "now.json", {"write": 1.29}, noise=0.7)
+
+    assert compare(before, now, 5) == 2
+
+    assert "write is inconclusive: +29.0%" in capfd.readouterr().err
+
+
+def test_a_gate_refuses_a_benchmark_without_a_baseline(tmp_path: Path, capfd: Capture) -> None:
+    before = fake_results(tmp_path / "before.json", {"cluster.write.1": 1.0})
+
+    assert main(["bench", "cluster.write.8", "--baseline", str(before), "--fail-on", "5"]) == 2
+
+    assert "the baseline lacks cluster.write.8" in capfd.readouterr().err
 
 
 def test_slower_than_allowed_fails(tmp_path: Path, capfd: Capture) -> None:
@@ -77,7 +105,7 @@ def test_slower_than_allowed_fails(tmp_path: Path, capfd: Capture) -> None:
     now = fake_results(tmp_path / "now.json", {"same": 1.0, "slow": 1.2, "fast": 0.5})
     assert compare(before, now, 5) == 1
     printed = capfd.readouterr().out
-    assert "Slower (1)" in printed and "1.20x slower" in printed
+    assert re.search(r"(?m)^slow .* \+20\.0%  slower$", printed) and "FAIL  slow: +20.0%" in printed
     assert compare(before, now, 25) == 0
     assert compare(before, now, None) == 0
     assert compare(now, before, 5) == 1  # In this direction, "fast" is the regression.
