@@ -233,14 +233,20 @@ class Clerk:
 
         A range of more than 10,000 pairs takes several reads, so it is not one consistent view.
         """
-        pairs: list[tuple[bytes, bytes]] = []
+        return [pair async for page in self.scan_pages(start, end, limit) for pair in page]
+
+    async def scan_pages(
+        self, start: bytes = b"", end: bytes | None = None, limit: int = 0
+    ) -> AsyncIterator[list[tuple[bytes, bytes]]]:
+        """Yield the pairs of `scan` one read at a time, so that any range fits in memory."""
+        count = 0
         while True:
-            remaining = limit - len(pairs) if limit else 0
-            request = kv.Scan(start=start, end=end, limit=remaining)
+            request = kv.Scan(start=start, end=end, limit=limit - count if limit else 0)
             result = await self._call("scan", request.SerializeToString(), retryable=True)
-            pairs += [(pair.key, pair.value) for pair in result.pairs]
-            if not result.more or (limit and len(pairs) >= limit):
-                return pairs
+            yield [(pair.key, pair.value) for pair in result.pairs]
+            count += len(result.pairs)
+            if not result.more or (limit and count >= limit):
+                return
             start = result.value
 
     async def put(self, key: bytes, value: bytes) -> None:
