@@ -14,13 +14,8 @@ from unittest.mock import patch
 from argparse_manpage.manpage import Manpage
 
 from kvtop import __version__
-from kvtop.cli.main import (
-    PROGRAMS,
-    SUMMARY,
-    TARGETS_HELP,
-    build_parser_with_commands,
-    command_parser,
-)
+from kvtop.cli.command_table import PROGRAMS, SUMMARY
+from kvtop.cli.main import TARGETS_HELP, build_parser_with_commands, command_parser
 from kvtop.widgets.keys import KEYS
 
 MAN_PAGE = Path(__file__).parents[1] / "docs" / "kvtop.1"

@@ -1,6 +1,7 @@
 """Parses the command line, dispatches to a command, and turns errors into exit codes.
 
-Commands and the UI are imported only when they are used, which keeps start-up fast.
+Commands, the UI and the options of a run are imported only when they are used, which keeps
+start-up fast.
 """
 
 from __future__ import annotations
@@ -14,88 +15,29 @@ import signal
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
-from dataclasses import replace
 from enum import Enum
 from errno import EACCES, EDQUOT, ELOOP, ENAMETOOLONG, ENOSPC, EROFS
 from math import inf
 from types import ModuleType
 from typing import NoReturn
 
-from msgspec import Struct
-
-from kvtop import __version__
-from kvtop.cli import streams, targets
-from kvtop.cli.global_options import apply_global_options
+from kvtop.cli import streams
+from kvtop.cli.command_table import (
+    COMMAND_LINES,
+    COMMANDS,
+    ENTRY_POINTS,
+    FILE,
+    PERF_COMMANDS,
+    PROGRAMS,
+    SHORT_HELP,
+    SUMMARY,
+    VERSION,
+)
 from kvtop.cli.streams import OutputError
-from kvtop.config.settings import UsageError, add_options, load, options_missing_from
+from kvtop.config.errors import UsageError
 from kvtop.util import resources
 from kvtop.util.sanitize import safe_text
 
-
-class Subcommand(Struct, frozen=True):
-    """A subcommand of ``kvtop``, whose module is imported on demand.
-
-    The module defines ``add_arguments(parser)`` and ``run(arguments) -> exit code``. If it also
-    defines ``TAKES_COMMAND``, everything after ``--`` is passed as ``arguments.command``. With
-    ``TAKES_TARGET``, it takes a running program as its target. record and top have no
-    ``run``: `targets.from_perf_command` translates them into options of ``kvtop``.
-    """
-
-    module: str
-    summary: str
-    profiles: bool = False
-    """Whether the subcommand's ``run`` must yield the CPU to a profiled target."""
-
-    def load(self) -> ModuleType:
-        """Import the command's module."""
-        return importlib.import_module(f"kvtop.commands.{self.module}")
-
-
-COMMANDS = {
-    "record": Subcommand("record", "save a run to a file"),
-    "stat": Subcommand("stat.command", "count a command's events, like perf stat"),
-    "top": Subcommand("top", "show the machine or a process live, like perf top"),
-    "dump": Subcommand("dump.command", "print every thread's stack"),
-    "watch": Subcommand("watch.command", "record continuously, and save incidents", profiles=True),
-    "flame": Subcommand("flame", "write a profile as SVG, folded stacks, speedscope or pprof"),
-    "report": Subcommand("report", "write a report as HTML or Markdown"),
-    "diff": Subcommand("diff.command", "compare two runs"),
-    "doctor": Subcommand("doctor.command", "check that this machine can profile"),
-    "kv": Subcommand("store.kv", "read and write the demo store"),
-    "bench": Subcommand("store.bench.command", "benchmark the demo store"),
-    "completion": Subcommand("completion", "print a completion script for bash, zsh or fish"),
-}
-PROGRAMS = {
-    "raft_server": Subcommand("store.server", "run nodes of the Raft store"),
-    "kv_stress_test": Subcommand("store.stress", "put load on the store"),
-    "simple_stress_test": Subcommand("store.simple_stress", "put load on the CPU only"),
-}
-"""The programs that are installed beside kvtop. They are not subcommands: ``kvtop raft_server``
-attaches to the running process."""
-FILE = "FILE"
-"""The placeholder that stands for ``kvtop FILE`` among command names, as in ``kvtop help FILE``."""
-_ENTRY_POINTS = {
-    **COMMANDS,
-    **PROGRAMS,
-    FILE: Subcommand("open_file.command", "open a file"),
-}
-_COMMAND_LINES = "\n".join(f"  {name:<12}{entry.summary}" for name, entry in COMMANDS.items())
-SUMMARY = "Find out why a Linux program is slow."
-SHORT_HELP = f"""\
-{SUMMARY}
-usage: kvtop                   run the demo: a Raft store under load
-       kvtop --attach TARGET   profile a running PID, name or :PORT
-       kvtop -- COMMAND        start a command and profile it
-       kvtop etcd              watch a cluster: etcd, Consul, Vault or your own
-       kvtop -a                profile the whole machine
-       kvtop FILE              open a recording or perf.data
-Add --once or --json for a printed report, and --duration SECONDS for a limit.
-
-commands:
-{_COMMAND_LINES}
-More: kvtop help COMMAND, kvtop help FILE, or kvtop help all for every option.
-"""
-"""The output of ``kvtop --help``. It must fit on an 80x24 screen with the next prompt."""
 _USAGE = """\
 kvtop [options] [PID | NAME | [HOST]:PORT | FILE]
        kvtop [options] -- PROGRAM [ARG ...]
@@ -134,6 +76,8 @@ _UNKNOWN_FLAG = re.compile(r"unrecognized arguments: .*?(?P<flag>--?[a-z][^ =]*)
 
 class _Parser(argparse.ArgumentParser):
     def error(self, message: str) -> NoReturn:
+        from kvtop.cli.targets import typo_hint
+
         if invalid := _INVALID_VALUE.fullmatch(message):
             flags = invalid["flags"]
             message = f"argument {flags}: {invalid['value']} {self._requirement(flags)}"
@@ -141,7 +85,7 @@ class _Parser(argparse.ArgumentParser):
             # Compare without the dashes, which would make any two options look alike.
             flags_by_name = {flag.lstrip("-"): flag for flag in self._option_string_actions}
             name = unknown["flag"].lstrip("-")
-            if hint := targets.typo_hint(name, flags_by_name, _MIN_TYPO_SIMILARITY):
+            if hint := typo_hint(name, flags_by_name, _MIN_TYPO_SIMILARITY):
                 raise UsageError(f"{message}{hint}")
         raise UsageError(f"{message}; see {self.prog} --help.")
 
@@ -166,17 +110,19 @@ class _MainParser(_Parser):
 
 def build_parser() -> _MainParser:
     """Return the parser for ``kvtop`` without a subcommand."""
+    from kvtop.config.settings import add_options
+
     parser = _MainParser(
         prog="kvtop",
         usage=_USAGE,
         description=_DESCRIPTION.format(
-            summary=SUMMARY, targets=TARGETS_HELP, commands=_COMMAND_LINES
+            summary=SUMMARY, targets=TARGETS_HELP, commands=COMMAND_LINES
         ),
         epilog=_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
     )
-    parser.add_argument("-V", "--version", action="version", version=f"kvtop {__version__}")
+    parser.add_argument("-V", "--version", action="version", version=VERSION)
     add_options(parser)
     return parser
 
@@ -185,12 +131,16 @@ def command_parser(name: str) -> argparse.ArgumentParser:
     """Return the parser for one of `COMMANDS` or `PROGRAMS`, or for `FILE`."""
     parser = _Parser(
         prog=name if name in PROGRAMS else f"kvtop {name}",
-        description=_ENTRY_POINTS[name].summary,
+        description=ENTRY_POINTS[name].summary,
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
     )
-    _ENTRY_POINTS[name].load().add_arguments(parser)
+    _load(name).add_arguments(parser)
     return parser
+
+
+def _load(name: str) -> ModuleType:
+    return importlib.import_module(f"kvtop.commands.{ENTRY_POINTS[name].module}")
 
 
 def _parser_with_file_options() -> argparse.ArgumentParser:
@@ -217,7 +167,7 @@ def build_parser_with_commands() -> argparse.ArgumentParser:
         subparser = subparsers.add_parser(
             name, help=command.summary, formatter_class=argparse.RawDescriptionHelpFormatter
         )
-        command.load().add_arguments(subparser)
+        _load(name).add_arguments(subparser)
     return parser
 
 
@@ -271,14 +221,18 @@ def _dispatch(argv: Sequence[str], program: str) -> int:
     if argv[:1] == ["help"]:
         argv = [*argv[1:], "--help"]
     name = argv[0] if argv else ""
-    if name in targets.PERF_COMMANDS:
-        return _run_on_target(targets.from_perf_command(command_parser(name), name, argv[1:]), name)
-    if name in COMMANDS or (name in _ENTRY_POINTS and argv[1:] == ["--help"]):
+    if name in PERF_COMMANDS:
+        from kvtop.cli.targets import from_perf_command
+
+        return _run_on_target(from_perf_command(command_parser(name), name, argv[1:]), name)
+    if name in COMMANDS or (name in ENTRY_POINTS and argv[1:] == ["--help"]):
         return _run_command(name, argv[1:])
     return _run_on_target(argv)
 
 
 def _run_on_target(argv: Sequence[str], perf_command: str | None = None) -> int:
+    from kvtop.cli import targets
+
     parser = build_parser()
     targets.reject_other_commands(parser, argv)
     if targets.names_file(parser, argv):
@@ -291,12 +245,18 @@ def _run_on_target(argv: Sequence[str], perf_command: str | None = None) -> int:
 
 
 def _profile(arguments: argparse.Namespace, perf_command: str | None) -> int:
+    from dataclasses import replace
+
+    from kvtop.cli.global_options import apply_global_options
+    from kvtop.cli.targets import require_services
+    from kvtop.config.settings import load, options_missing_from
+
     unused = options_missing_from(command_parser(perf_command)) if perf_command else []
     config = load(arguments, unused=unused)
     if perf_command and config.once:  # As in perf, record has no default time limit.
         config = replace(config, duration=config.duration or inf)
     apply_global_options(config)
-    config = targets.require_services(config, arguments, COMMANDS)
+    config = require_services(config, arguments, COMMANDS)
     with nullcontext() if config.headless else _opening_dashboard():
         from kvtop.cli import start
 
@@ -304,13 +264,17 @@ def _profile(arguments: argparse.Namespace, perf_command: str | None) -> int:
 
 
 def _run_command(name: str, argv: Sequence[str]) -> int:
-    with _beside_a_target() if _ENTRY_POINTS[name].profiles else nullcontext():
-        module = _ENTRY_POINTS[name].load()
+    with _beside_a_target() if ENTRY_POINTS[name].profiles else nullcontext():
+        module = _load(name)
         takes_command = hasattr(module, "TAKES_COMMAND")
         if hasattr(module, "TAKES_TARGET"):
-            arguments = targets.parse_with_target(command_parser(name), argv, takes_command)
+            from kvtop.cli.targets import parse_with_target
+
+            arguments = parse_with_target(command_parser(name), argv, takes_command)
         elif takes_command:
-            options, command = targets.split_command(argv)
+            from kvtop.cli.targets import split_command
+
+            options, command = split_command(argv)
             arguments = command_parser(name).parse_args(options)
             arguments.command = command
         else:

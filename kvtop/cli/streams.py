@@ -12,7 +12,7 @@ from contextlib import contextmanager, redirect_stderr, redirect_stdout, suppres
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, cast
 
-from kvtop.config.settings import UsageError
+from kvtop.config.errors import UsageError
 from kvtop.linux.output_files import (
     UnsafePathError,
     check_can_replace,

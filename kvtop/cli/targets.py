@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from kvtop.model.events import Service
     from kvtop.targets.lookup import UnclearService
 
-PERF_COMMANDS = ("record", "top")
 DEFAULT_RECORDING = "perf.kvtop"
 _NAMING_OPTIONS = "--function", "--route"
 _FILE_OPTIONS_WITH_VALUE = (

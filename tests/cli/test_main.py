@@ -15,8 +15,8 @@ from typing import NoReturn
 
 import pytest
 
-from kvtop.cli.main import COMMANDS, SHORT_HELP, build_parser, main
-from kvtop.cli.targets import PERF_COMMANDS
+from kvtop.cli.command_table import COMMANDS, PERF_COMMANDS, SHORT_HELP
+from kvtop.cli.main import build_parser, main
 from kvtop.config.settings import OPTIONS
 from tests.collectors.helpers import KVTOP, kvtop
 
@@ -203,6 +203,28 @@ def test_headless_commands_do_not_import_textual() -> None:
         [sys.executable, "-c", code], capture_output=True, text=True, timeout=60
     )
     assert result.stdout.strip() == "False", result.stderr
+
+
+@pytest.mark.live
+@pytest.mark.parametrize(
+    ("arguments", "printed", "unneeded"),
+    [
+        ("--version", "kvtop ", "argparse"),
+        ("--help", SHORT_HELP, "argparse"),
+        ("kv get --help", "usage: kvtop kv get", "kvtop.config.settings"),
+        ("kv put --help", "usage: kvtop kv put", "kvtop.report"),
+    ],
+)
+def test_a_short_command_imports_only_what_it_needs(
+    arguments: str, printed: str, unneeded: str
+) -> None:
+    command = [sys.executable, "-X", "importtime", "-m", "kvtop", *arguments.split()]
+
+    result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
+
+    assert result.stdout.startswith(printed)
+    assert " kvtop.cli\n" in result.stderr
+    assert f" {unneeded}\n" not in result.stderr
 
 
 @pytest.mark.live

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.cli.main import COMMANDS, build_parser
+from kvtop.cli.command_table import COMMANDS
+from kvtop.cli.main import build_parser
 from kvtop.widgets.keys import KEYS
 from tests.commands.test_completion import every_parser
 from tests.environment import needs_tool

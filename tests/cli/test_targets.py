@@ -16,7 +16,8 @@ from typing import NamedTuple
 import pytest
 
 from kvtop.cli import targets
-from kvtop.cli.main import FILE, build_parser, command_parser, main
+from kvtop.cli.command_table import FILE
+from kvtop.cli.main import build_parser, command_parser, main
 from kvtop.config.settings import Config, UsageError, load
 from kvtop.targets.lookup import services_called
 from tests.collectors.helpers import processes, read_line

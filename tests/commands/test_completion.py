@@ -13,7 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.cli.main import COMMANDS, FILE, build_parser, command_parser
+from kvtop.cli.command_table import COMMANDS, FILE
+from kvtop.cli.main import build_parser, command_parser
 from kvtop.commands.completion import SHELLS, script
 from kvtop.config.options import THEMES
 from tests.collectors.helpers import kvtop

@@ -15,8 +15,9 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.cli.main import PROGRAMS as STORE_PROGRAMS
-from kvtop.cli.main import SHORT_HELP, command_parser
+from kvtop.cli.command_table import PROGRAMS as STORE_PROGRAMS
+from kvtop.cli.command_table import SHORT_HELP
+from kvtop.cli.main import command_parser
 from tests.collectors.helpers import installed, kvtop
 from tests.commands.test_completion import every_parser
 from tests.docs.examples import (

@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.cli.main import COMMANDS, FILE, PROGRAMS, build_parser, command_parser
+from kvtop.cli.command_table import COMMANDS, FILE, PROGRAMS
+from kvtop.cli.main import build_parser, command_parser
 from kvtop.cli.targets import split_command
 from kvtop.config.settings import OPTIONS, load
 from tests.commands.test_completion import every_parser

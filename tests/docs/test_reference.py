@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.cli.main import COMMANDS
+from kvtop.cli.command_table import COMMANDS
 from kvtop.config.settings import OPTIONS
 from kvtop.widgets.keys import KEYS
 from tests.docs.pages import ROOT, page_id

@@ -8,7 +8,7 @@ import os
 import sys
 from pathlib import Path
 
-from kvtop.config.settings import UsageError
+from kvtop.config.errors import UsageError
 from kvtop.config.values import InvalidValue, user_path
 from kvtop.util.sanitize import safe_text
 from kvtop.workload.clerk.clerk import discover

@@ -1,4 +1,7 @@
-"""``kvtop kv``: single operations on a running cluster."""
+"""``kvtop kv``: single operations on a running cluster.
+
+Scripts call ``get`` and ``put`` in loops, so what only other verbs need is imported on demand.
+"""
 
 from __future__ import annotations
 
@@ -6,18 +9,14 @@ import argparse
 import asyncio
 import json
 import sys
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from kvtop.cli.file_guard import FileKind, Output, check_outputs
 from kvtop.commands.store.endpoints import VARIABLE, add_target_arguments, fail, find_cluster
-from kvtop.config.settings import UsageError
+from kvtop.config.errors import UsageError
 from kvtop.config.values import integer, seconds
-from kvtop.linux.output_files import replace_durably
-from kvtop.report.blocks import Table, number_columns, text_columns
-from kvtop.report.text import print_blocks
 from kvtop.util.formatting import duration_text
 from kvtop.util.sanitize import safe_text
 from kvtop.workload.clerk.clerk import Clerk, ClerkError, Cluster, discover, fetch_report
@@ -25,7 +24,6 @@ from kvtop.workload.node.limits import MAX_KEY_BYTES, SIZE_LIMITS
 from kvtop.workload.rpc.kv_pb2 import Change
 from kvtop.workload.rpc.peers import NodeAddress, read_addresses
 from kvtop.workload.status import NodeReport
-from kvtop.workload.storage.backup import write_backup
 
 Addresses = dict[int, NodeAddress]
 Responses = dict[int, NodeReport | BaseException]
@@ -33,10 +31,8 @@ Operation = Callable[[argparse.Namespace, Addresses], Coroutine[Any, Any, int]]
 
 _DEFAULT_DEADLINE_SECONDS = 10.0
 _MAX_DISCOVERY_SECONDS = 5.0
-_STATUS_COLUMNS = (
-    *text_columns("Node", "Role"),
-    *number_columns("Term", "Commit", "Applied", "Keys", "fsync p99"),
-)
+_STATUS_NAMES = "Node", "Role"
+_STATUS_NUMBERS = "Term", "Commit", "Applied", "Keys", "fsync p99"
 _MEMBERSHIP_CHANGES = {
     "add": (Change.ADD_LEARNER, "was added as a learner"),
     "promote": (Change.ADD_VOTER, "is now a voter"),
@@ -161,8 +157,9 @@ async def _delete(arguments: argparse.Namespace, addresses: Addresses) -> int:
 async def _scan(arguments: argparse.Namespace, addresses: Addresses) -> int:
     end = None if arguments.end is None else _encode(arguments.end)
     async with _clerk(arguments, addresses) as clerk:
-        for key, value in await clerk.scan(_encode(arguments.start), end, arguments.limit):
-            print(f"{printable(key)}\t{printable(value)}")
+        async for page in clerk.scan_pages(_encode(arguments.start), end, arguments.limit):
+            lines = [f"{printable(key)}\t{printable(value)}\n" for key, value in page]
+            sys.stdout.write("".join(lines))
     return 0
 
 
@@ -187,11 +184,15 @@ async def _list_members(addresses: Addresses) -> int:
         address = addresses.get(node, "unknown address")
         role = "leader" if newest.leader == f"node{node}" else ""
         rows.append([f"node{node}", kind, str(address), role])
-    print_blocks(Table(text_columns("", "", "", ""), rows))
+    _print_table(rows, ("", "", "", ""))
     return 0
 
 
 async def _back_up(arguments: argparse.Namespace, addresses: Addresses) -> int:
+    from kvtop.cli.file_guard import FileKind, Output, check_outputs
+    from kvtop.linux.output_files import replace_durably
+    from kvtop.workload.storage.backup import write_backup
+
     inputs = [arguments.config] if arguments.config else []
     check_outputs([Output("backup", arguments.file, FileKind.BACKUP)], inputs)
     async with _clerk(arguments, addresses) as clerk:
@@ -225,7 +226,7 @@ async def _status(arguments: argparse.Namespace, addresses: Addresses) -> int:
         elif isinstance(response, NodeReport) and response.unproven:
             problems.append(f"{name}: {response.problem}")
     if not arguments.json:
-        print_blocks(Table(_STATUS_COLUMNS, list(map(_status_row, reports))))
+        _print_table(list(map(_status_row, reports)), _STATUS_NAMES, _STATUS_NUMBERS)
     for problem in problems:
         print(problem)
     return 0 if reports else 1
@@ -307,6 +308,15 @@ def _successful(responses: Responses) -> list[NodeReport]:
     return [response for response in responses.values() if isinstance(response, NodeReport)]
 
 
+def _print_table(
+    rows: list[list[str]], text_headings: Sequence[str], number_headings: Sequence[str] = ()
+) -> None:
+    from kvtop.report.blocks import Table, number_columns, text_columns
+    from kvtop.report.text import print_blocks
+
+    print_blocks(Table((*text_columns(*text_headings), *number_columns(*number_headings)), rows))
+
+
 def _encode(argument: str) -> bytes:
     return argument.encode("utf-8", "surrogateescape")
 
@@ -314,6 +324,8 @@ def _encode(argument: str) -> bytes:
 def printable(data: bytes) -> str:
     r"""Decode as UTF-8, escaping invalid bytes (``\xff``), control characters and backslashes."""
     text = data.replace(b"\\", b"\\\\").decode("utf-8", "backslashreplace")
+    if text.isprintable():
+        return text
     return "".join(
         char if char.isprintable() else char.encode("unicode_escape").decode() for char in text
     )
