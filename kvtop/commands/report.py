@@ -46,7 +46,7 @@ def run(arguments: argparse.Namespace) -> int:
     paths = arguments.output or [_named_after_input(arguments)]
     formats = formats_by_path("report", paths, arguments.format)
     check_conversion(formats, [arguments.file])
-    profile = load_input(arguments, needs_samples=False)
+    profile = load_input(arguments, is_for_report=True)
     reject_filters_of_recording(arguments, profile)
     # A recording's other notes are about --event, which its report lacks.
     for note in profile.recording.notes if isinstance(profile, RecordedProfile) else profile.notes:

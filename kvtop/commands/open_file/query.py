@@ -21,7 +21,7 @@ from kvtop.report.text import print_blocks
 
 def print_profile(arguments: argparse.Namespace, opened: OpenInput | None) -> None:
     """Print the diagnosis and tables of a profile, from one host or many. Raises UsageError."""
-    profile = load_input(arguments, needs_samples=False, opened=opened)
+    profile = load_input(arguments, is_for_report=True, opened=opened)
     # Bad input is reported before these slow imports.
     from kvtop.cli.report_input import report_input
     from kvtop.report.compose import compose, summary_blocks

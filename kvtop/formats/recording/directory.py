@@ -73,6 +73,7 @@ class RecordingDirectory(Recording):
             by_run[file.meta.host, file.meta.run.started].append(file)
         self._runs = sorted(by_run.values(), key=lambda run: run[0].meta.wall)
         self._files = files
+        self._read_files = set[Recording]()
         self._problems = dict.fromkeys(map(str, errors))
         first, newest = self._runs[0][0].meta, self._runs[-1][-1].meta
         title = newest.run.title
@@ -84,7 +85,7 @@ class RecordingDirectory(Recording):
         super().__init__(path, replace(newest, run=run, wall=first.wall), max_stack_bytes)
 
     @override
-    def events(self) -> Iterator[Event]:
+    def events(self, only_for_stacks: bool = False) -> Iterator[Event]:
         first, last, files_read = inf, -inf, 0
         for run in self._runs:
             shift, repeats = self._shift_of(run[0], after=last), _Repeats()
@@ -92,12 +93,15 @@ class RecordingDirectory(Recording):
                 self.table.forget_tickets()
                 yield Marker(last, MarkerKind.GAP, "nothing was recorded until the next run")
             for file in run:
-                for event in repeats.left_out_of(self._events_of(file)):
+                for event in repeats.left_out_of(self._events_of(file, only_for_stacks)):
                     self.share_read = (files_read + file.share_read) / len(self._files)
                     moved = shifted(event, shift) if shift else event
                     if times := times_of(moved):
                         first, last = min(first, *times), max(last, *times)
                     yield moved
+                if only_for_stacks and file in self._read_files:
+                    # The events that were left out may be the first or the last.
+                    first, last = min(first, file.span[0] + shift), max(last, file.span[1] + shift)
                 files_read += 1
                 last = max(last, self.meta.run.started)
         self.share_read = 1.0
@@ -111,10 +115,11 @@ class RecordingDirectory(Recording):
         ]
         return [*(problem.rstrip(".") for problem in self._problems), *notes]
 
-    def _events_of(self, file: Recording) -> Iterator[Event]:
+    def _events_of(self, file: Recording, only_for_stacks: bool) -> Iterator[Event]:
         file.table = self.table
         try:
-            yield from file.events()
+            yield from file.events(only_for_stacks)
+            self._read_files.add(file)
         except RecordingError as error:  # kvtop watch may have deleted the file meanwhile.
             self._problems[str(error)] = None
 

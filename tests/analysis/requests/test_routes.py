@@ -3,9 +3,17 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from kvtop.analysis.requests.attribution import renamed_routes
-from kvtop.analysis.requests.routes import CPU, FOR_WORKER, Traffic, measure_traffic
+from kvtop.analysis.requests.routes import (
+    CPU,
+    FOR_WORKER,
+    Traffic,
+    measure_traffic,
+    served_traffic,
+    traffic_in,
+)
 from kvtop.model.events import (
     Hop,
     KernelState,
@@ -15,6 +23,7 @@ from kvtop.model.events import (
     TargetsChanged,
 )
 from kvtop.model.events.requests import MIN_LONG_POLL_SECONDS
+from kvtop.model.profile.scope import WHOLE_RUN
 from tests.diagnosis.scenario import Scenario
 from tests.diagnosis.served import SLOW_ROUTE, route, serve
 from tests.factories.observed import Calling, InState, Queued, observed
@@ -195,3 +204,15 @@ def test_an_unanswered_request_does_not_lower_the_calls_per_request() -> None:
     scenario.event(observed(SLOW_ROUTE, parts, began=29.95, is_unanswered=True))
 
     assert queries_per_request(scenario) == pytest.approx(3)
+
+
+def test_the_traffic_of_a_whole_run_is_shared_until_the_run_goes_on() -> None:
+    scenario = Scenario()
+    served = ServedRequests(scenario.state.newest + 1, 1.0, 1.0, (route("GET /", 0.01, 5),))
+    scenario.state.apply(served)
+
+    first = served_traffic(scenario.state)
+    assert traffic_in(scenario.state, WHOLE_RUN) is first
+
+    scenario.state.apply(replace(served, time=served.time + 1))
+    assert served_traffic(scenario.state).total.count == 10

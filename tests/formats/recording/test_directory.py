@@ -114,3 +114,22 @@ def test_shifting_moves_the_times_within_an_event_and_keeps_its_durations():
         assert [after - before for after, before in times] == pytest.approx([64] * 4)
     for new, old in zip(moved.intervals, original.intervals, strict=True):
         assert (new.start, new.end, new.seconds) == (old.start + 64, old.end + 64, old.seconds)
+
+
+@pytest.mark.parametrize("name", ["", "2026-last.kvtop"], ids=["directory", "file"])
+def test_reading_only_for_stacks_skips_requests_but_keeps_the_time_span(
+    tmp_path: Path, name: str
+) -> None:
+    record(tmp_path, "first", range(3))
+    served = [
+        ServedRequests(STARTED + second, 1.0, 1.0, (route("GET /", 1, 0.01),))
+        for second in (4.5, 9.5)
+    ]
+    write(tmp_path / "2026-last.kvtop", served, StackTable(), META_OF_SERVER)
+    whole, partial = (open_recordings(str(tmp_path / name)) for _ in range(2))
+
+    state, for_stacks = whole.load_state(), partial.load_state(only_for_stacks=True)
+
+    assert state.requests.served.items and not for_stacks.requests.served.items
+    assert len(for_stacks.ring) == len(state.ring)
+    assert partial.span == whole.span
