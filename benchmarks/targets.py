@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import resource
 import signal
+import socket
 import subprocess
 import tempfile
 import time
@@ -47,7 +48,7 @@ def running(command: Sequence[str]) -> Iterator[int]:
 
 @contextmanager
 def redis_server() -> Iterator[RedisServer]:
-    """Run a redis-server that saves nothing. The block begins when it answers."""
+    """Run a redis-server that saves nothing. The block begins when it listens."""
     (port,) = free_ports(1)
     command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
     with (
@@ -55,18 +56,18 @@ def redis_server() -> Iterator[RedisServer]:
         running([*command, "--tcp-backlog", "4096", "--dir", directory]) as pid,
         redis.Redis("127.0.0.1", port) as client,
     ):
-        _wait_for_answer(client)
+        wait_for_listener(port)
         yield RedisServer(pid, port, client)
 
 
-def _wait_for_answer(client: redis.Redis) -> None:
+def wait_for_listener(port: int) -> None:
+    """Wait until a server on this machine accepts connections."""
     deadline = time.monotonic() + _SECONDS_TO_LISTEN
     while time.monotonic() < deadline:
-        with suppress(redis.ConnectionError):
-            client.ping()
+        with suppress(ConnectionError), socket.create_connection(("127.0.0.1", port)):
             return
         time.sleep(0.05)
-    raise SystemExit("redis-server did not start.")
+    raise SystemExit(f"No server has started on port {port}.")
 
 
 def saturating_load(server: RedisServer) -> list[str]:

@@ -183,6 +183,8 @@ if [ "$mode" = aarch64 ] || [ "$mode" = x86_64 ]; then
 fi
 if [ "$mode" = test-all ]; then
     want strace strace strace strace
+    want wrk wrk
+    want etcdctl etcd-client etcd etcd
     want jq jq jq jq
     want sudo sudo sudo sudo
     want chromium chromium chromium chromium

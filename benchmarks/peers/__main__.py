@@ -2,7 +2,7 @@
 
     python -m benchmarks.peers [ROW ...]
 
-It takes about six minutes. Run it as root, from the root of the checkout, on an idle machine.
+It takes about 20 minutes. Run it as root, from the root of the checkout, on an idle machine.
 """
 
 from __future__ import annotations
@@ -16,13 +16,17 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks.peers import dashboards
+from benchmarks.peers import dashboards, recordings, short_commands
 from benchmarks.peers.commands import short_command
+from benchmarks.peers.datasette import datasette_under_wrk
 from benchmarks.peers.store import store_against_etcd
 from benchmarks.tables import Line, show
 from benchmarks.terminal_run import compile_kvtop
 
-ROW_NAMES = "c", "python", "redis", "idle", "demo", "c-command", "python-command", "store"
+ROW_NAMES = (
+    *("c", "python", "redis", "idle", "demo", "datasette", "c-command", "python-command"),
+    *("recording", "diff", "help", "kv", "store"),
+)
 
 
 class Measurement(NamedTuple):
@@ -37,6 +41,9 @@ def plan(options: argparse.Namespace) -> list[Measurement]:
     period = dashboards.Period(options.settle, options.seconds)
     command = partial(short_command, seconds=options.turn, rounds=options.rounds)
     store = partial(store_against_etcd, options.turn / 2, options.rounds)
+    short_period = period._replace(seconds=options.seconds / 4)
+    datasette = partial(datasette_under_wrk, short_period, options.rounds)
+    kv = partial(short_commands.kv_against_etcdctl, options.keys, options.rounds)
     redis = "redis-server", "redis-benchmark"
     measurements = {
         "c": Measurement(partial(dashboards.c_program, period), ("perf", "cc")),
@@ -44,8 +51,13 @@ def plan(options: argparse.Namespace) -> list[Measurement]:
         "redis": Measurement(partial(dashboards.saturated_redis, period), ("perf", *redis)),
         "idle": Measurement(partial(dashboards.idle_processes, period), ("perf",)),
         "demo": Measurement(partial(dashboards.demo, period), ("perf",)),
+        "datasette": Measurement(datasette, ("perf", "datasette", "wrk")),
         "c-command": Measurement(partial(command, "C"), ("perf", "cc")),
         "python-command": Measurement(partial(command, "Python"), ("perf", "py-spy")),
+        "recording": Measurement(partial(recordings.one_recording, options.rounds), ()),
+        "diff": Measurement(partial(recordings.diffs, options.rounds), ()),
+        "help": Measurement(partial(short_commands.help_and_version, options.rounds), ("perf",)),
+        "kv": Measurement(kv, ("etcd", "etcdctl")),
         "store": Measurement(store, ("etcd",)),
     }
     return [measurements[name] for name in options.rows or ROW_NAMES]
@@ -60,10 +72,11 @@ def main() -> None:
         "--turn", type=float, default=2.0, help="seconds of a command; a store's turn takes half"
     )
     parser.add_argument("--rounds", type=int, default=3, help="turns of each command and store")
+    parser.add_argument("--keys", type=int, default=500_000, help="keys of the large scan")
     options = parser.parse_args()
     if unknown := set(options.rows) - set(ROW_NAMES):
         parser.error(f"unknown row {', '.join(sorted(unknown))}; choose {', '.join(ROW_NAMES)}")
-    os.environ["PATH"] += f"{os.pathsep}{Path(sys.executable).parent}"  # for py-spy
+    os.environ["PATH"] += f"{os.pathsep}{Path(sys.executable).parent}"  # py-spy, datasette
     measurements = plan(options)
     programs = {program for measurement in measurements for program in measurement.programs}
     if missing := sorted(program for program in programs if not shutil.which(program)):

@@ -13,7 +13,7 @@ from unittest.mock import patch
 
 import pytest
 
-from benchmarks.query_time import SHORT_RECORDING, stretch
+from benchmarks.peers.recordings import stretch
 from kvtop.analysis.requests.attribution import Attributor
 from kvtop.analysis.requests.selection import MIN_BATCHES
 from kvtop.cli.main import main
@@ -25,6 +25,8 @@ from kvtop.model.profile.scope import WHOLE_RUN
 from kvtop.session.replay import ReplaySession
 
 pytestmark = pytest.mark.live
+
+SHORT_RECORDING = Path(__file__).parents[3] / "corpus/recordings/ok-django.kvtop"
 
 
 def on_terminal(monkeypatch: pytest.MonkeyPatch, seconds_until_bar: float) -> SimpleQueue[str]:

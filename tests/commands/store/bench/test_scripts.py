@@ -66,8 +66,12 @@ INVOCATIONS = [
         needs_free_cpu=True,
     ),
     Invocation("peers", f"{BRIEFLY} store", ("etcd",)),
+    Invocation("peers", f"{BRIEFLY} --keys 2000 help kv", (*PERF, "etcd", "etcdctl")),
+    Invocation("peers", f"{BRIEFLY} recording diff"),
+    Invocation(
+        "peers", f"{BRIEFLY} datasette", (*PERF, "wrk"), needs_root=True, needs_free_cpu=True
+    ),
     Invocation("cluster_cost", "--rounds 1 --seconds 1", ("etcd",)),
-    Invocation("query_time", "--rounds 1"),
     Invocation("request_tracing", "accuracy --seconds 3", traces_requests=True),
     Invocation("request_tracing", "cost --rounds 2", REDIS, traces_requests=True),
     Invocation("profile_without_root", "--seconds 4", PERF),

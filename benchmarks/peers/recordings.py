@@ -1,0 +1,94 @@
+"""Times the commands that read a server's recording, beside a program that only parses its JSON.
+
+No other tool reads these files. The inputs repeat one of the corpus's recordings.
+"""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from math import ceil
+from pathlib import Path
+from statistics import median
+
+from benchmarks.peers.race import TIME, Contender, race
+from benchmarks.peers.rows import compare
+from benchmarks.tables import Line
+from benchmarks.terminal_run import KVTOP, TerminalRun
+from kvtop.formats.recording.reader import Recording
+from kvtop.formats.recording.time_shift import shifted
+from kvtop.formats.recording.writer import RecordingWriter
+
+_SHORT_RECORDING = Path(__file__).parents[2] / "corpus/recordings/n-plus-one.kvtop"
+_SECONDS = 10, 300
+_RUNS_PER_SIDE = 1, 10
+_HEADLINE = "takes"
+_PARSE = """
+import gzip, json, sys
+for name in sys.argv[1:]:
+    for line in gzip.open(name):
+        json.loads(line)
+"""
+
+
+def stretch(source: Path, target: Path, seconds: float) -> None:
+    """Write a recording that repeats ``source`` for at least ``seconds``."""
+    recording = Recording.open(source)
+    events, (first, last) = list(recording.events()), recording.span
+    writer = RecordingWriter(target, recording.meta, recording.table)
+    repeats = ceil(seconds / (last - first))
+    for repeat in range(repeats):
+        for event in events:
+            writer.write(shifted(event, repeat * (last - first)))
+        writer.flush(writer.take())
+    writer.close(first + repeats * (last - first))
+
+
+def one_recording(rounds: int) -> Iterator[Line]:
+    """Yield the rows for opening a short and a long recording, and for converting them."""
+    with tempfile.TemporaryDirectory() as directory:
+        for seconds in _SECONDS:
+            path = Path(directory, f"{seconds}.kvtop")
+            stretch(_SHORT_RECORDING, path, seconds)
+            parser, subject = _parser([path]), f"{seconds} s of a server"
+            yield _open(f"open {subject}", path, parser, rounds)
+            for name, arguments, result in (
+                ("flame", ["flame", path], "<svg"),
+                ("report", ["report", path, "-o", "-"], _HEADLINE),
+                ("--once", [path, "--once"], _HEADLINE),
+            ):
+                ours = Contender("kvtop", [*KVTOP, *arguments], result)
+                yield race(f"{name} of {subject}", ours, parser, rounds)
+
+
+def diffs(rounds: int) -> Iterator[Line]:
+    """Yield the rows for comparing one run with one, and ten runs with ten."""
+    with tempfile.TemporaryDirectory() as directory:
+        for runs in _RUNS_PER_SIDE:
+            paths = [
+                shutil.copy(_SHORT_RECORDING, f"{directory}/{number}.kvtop")
+                for number in range(2 * runs)
+            ]
+            sides = ",".join(paths[:runs]), ",".join(paths[runs:])
+            ours = Contender("kvtop", [*KVTOP, "diff", *sides], r"\w")
+            yield race(f"diff of {runs} against {runs}", ours, _parser(paths), rounds)
+
+
+def _parser(paths: Sequence[str | Path]) -> Contender:
+    return Contender("Python parses the JSON", [sys.executable, "-I", "-c", _PARSE, *paths])
+
+
+def _open(case: str, path: Path, parser: Contender, rounds: int) -> Line:
+    """Return a row with the time until the dashboard shows the headline."""
+    ours, theirs = [], []
+    for _ in range(rounds):
+        with TerminalRun([*KVTOP, str(path)]) as run:
+            ours.append(run.wait_for(_HEADLINE))
+        started_at = time.monotonic()
+        subprocess.run(parser.command, check=True)
+        theirs.append(time.monotonic() - started_at)
+    return compare(case, [TIME], [median(ours)], parser.name, [median(theirs)])
