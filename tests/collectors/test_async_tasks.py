@@ -104,6 +104,41 @@ async def test_a_task_is_a_chain_of_coroutines_with_lines(python: str) -> None:
     assert call_chain(stacks[-1]).endswith(">sleep")
 
 
+EXECUTOR_PROGRAM = """import asyncio, time
+from concurrent.futures import ThreadPoolExecutor
+def job(): return asyncio.get_running_loop().run_in_executor(None, time.sleep, 99)
+async def first(): await job()
+async def second(): await asyncio.to_thread(time.sleep, 99)
+async def gathers_jobs(): await asyncio.gather(job(), job())
+async def gathers_threads(): await asyncio.gather(asyncio.to_thread(time.sleep, 99))
+async def awaits_other(): await asyncio.get_running_loop().create_future()
+async def main():
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
+    tasks = asyncio.gather(first(), second(), gathers_jobs(), gathers_threads(), awaits_other())
+    await asyncio.sleep(0.01)
+    print(flush=True)
+    await tasks
+asyncio.run(main())
+"""
+
+
+@pytest.mark.parametrize("python", list(filter(has_readable_tasks, installed_pythons())))
+async def test_a_task_that_awaits_an_executor_shows_the_state_of_its_job(python: str) -> None:
+    expected = {
+        "first>[job in an executor]",
+        "second>to_thread>[job queued for an executor]",
+        "gathers_jobs>[job in an executor]",
+        "gathers_threads>[job in an executor]",
+        "awaits_other",
+        "main",
+    }
+    with started(python, "-c", EXECUTOR_PROGRAM) as pid:
+        reader = task_reader(pid)
+        assert reader is not None
+
+        assert await until(lambda: expected <= set(map(call_chain, read_task_stacks(pid, reader))))
+
+
 BUSY_TASKS = 200
 BUSY_PROGRAM = f"""import asyncio, random
 async def first(): await asyncio.sleep(random.uniform(0, 0.05))

@@ -27,7 +27,9 @@ from kvtop.linux.procfs import Memory, proc_bytes, read_mappings
 from kvtop.model.profile.frames import TRUNCATED_FRAME, Frame, managed_frame
 from kvtop.runtimes.interface import InconsistentReadError, LoadedProgram, UnsupportedRuntimeError
 from kvtop.runtimes.python.code_objects import CodeObjects
+from kvtop.runtimes.python.executor_jobs import job_frame
 from kvtop.runtimes.python.interpreter import Interpreter, find_interpreter
+from kvtop.runtimes.python.objects import Objects
 from kvtop.runtimes.python.stack_reader import POINTER_TAG_BITS
 from kvtop.util.scheduler import rest_after
 
@@ -119,6 +121,7 @@ class CoroutineReader:
         self.caveat = ""
         """A sentence that tells the user which coroutines were not read, or empty."""
         self._pid = pid
+        self._interpreter = interpreter
         self._layout = _LAYOUTS[interpreter.version]
         self._frame_code_index = interpreter.layout.frame_code // _WORD_BYTES
         self._variables_offset = interpreter.layout.frame_variables
@@ -175,12 +178,12 @@ class CoroutineReader:
             awaited.update(position.awaited for position in positions if position)
             if len(positions) == 1 and (position := positions.pop()):
                 suspensions[coroutine] = self._suspension(memory, coroutine, position, copies)
-        chains = {}
+        chains, objects = {}, Objects(memory, self._interpreter)
         for root in copies.keys() - awaited:
             if time.thread_time() > cpu_deadline:
                 self.caveat = "The coroutines are missing: reading them took too long."
                 return []
-            chains[root] = self._chain(memory, root, suspensions)
+            chains[root] = self._chain(objects, root, suspensions)
         awaited.update(suspension.awaited for suspension in suspensions.values() if suspension)
         return [stack for root, stack in chains.items() if stack and root not in awaited]
 
@@ -211,14 +214,21 @@ class CoroutineReader:
             yield block + offset - _OBJECT_TYPE
 
     def _chain(
-        self, memory: Memory, coroutine: int, suspensions: dict[int, _Suspension | None]
+        self, objects: Objects, coroutine: int, suspensions: dict[int, _Suspension | None]
     ) -> tuple[Frame, ...]:
-        frames: list[Frame] = []
+        def is_to_thread(address: int) -> bool:
+            other = suspensions.get(address)
+            return other is not None and other.frames[0].symbol == "to_thread"
+
+        memory, frames = objects.memory, list[Frame]()
         suspension = suspensions[coroutine]
         while suspension is not None and len(frames) < _MAX_DEPTH:
             frames += suspension.frames
             awaited = suspension.awaited
             if not awaited:
+                job = job_frame(objects, suspension.position.awaited, is_to_thread)
+                if job and self._current_position(memory, coroutine) == suspension.position:
+                    frames.append(job)
                 break
             if awaited not in suspensions:  # a generator, or in an unscanned block
                 position = self._current_position(memory, awaited)
