@@ -232,6 +232,7 @@ _SECRET_AT_END = frozenset((
     "pass", "pwd", "pw", "psk", "creds", "auth", "authorization", "bearer", "cookie", "jwt",
     "signature", "sig", "sessionid", "jsessionid", "passcode", "requirepass", "masterauth",
     "storepass", "keypass", "sshpass", "dbpass", "passin", "passout", "authkey", "encrypt",
+    "pin", "pincode", "otp", "totp",
 ))  # fmt: skip
 _KINDS_OF_SECRET_KEY = frozenset((
     "api", "access", "account", "app", "auth", "encryption", "license", "master", "private",

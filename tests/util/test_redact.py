@@ -21,6 +21,8 @@ COMMANDS = [
     "app --password {} --port 5432",
     "app -password {}",
     "app --db-passwd {}",
+    "pkcs11-tool --login --pin={}",
+    "npm publish --otp {}",
     "app --token {}",
     "app --client-secret={}",
     "app --apiKey={}",
