@@ -146,6 +146,20 @@ async def test_a_copy_from_when_the_node_was_the_only_voter_is_refused(store: St
         KvServer(store.options(0), lambda: None)
 
 
+@pytest.mark.parametrize("deleted", ["log", "log/*.wal"])
+async def test_the_only_voter_does_not_start_without_its_log(store: Store, deleted: str) -> None:
+    options = store.options(0, voters=(0,))
+    node = await started(options)
+    await until(lambda: node.server.serving)
+    await node.stop()
+    for path in store.path(0).glob(deleted):
+        shutil.rmtree(path) if path.is_dir() else path.unlink()
+
+    with pytest.raises(ValueError, match=r"log .* is missing"):
+        KvServer(options, lambda: None)
+    assert not list(store.path(0).glob("log/*.wal"))
+
+
 async def test_a_removed_number_can_neither_be_added_nor_join(store: Store) -> None:
     await store.start(*VOTERS)
     await store.wait_until_healthy()

@@ -7,7 +7,12 @@ from pathlib import Path
 from typing import BinaryIO
 
 from kvtop.workload.raft.types import Configuration, SnapshotMeta
-from kvtop.workload.storage.directory import Identity, load_or_save_identity, make_directory
+from kvtop.workload.storage.directory import (
+    RESTORED_MARKER,
+    Identity,
+    load_or_save_identity,
+    make_directory,
+)
 from kvtop.workload.storage.snapshots import SnapshotFile, encode_snapshot, save_snapshot
 
 _CHUNK_BYTES = 1 << 20
@@ -33,6 +38,7 @@ def restore(backup: SnapshotFile, directory: Path, identity: Identity) -> None:
     make_directory(snapshots)
     chunks = (backup.read(offset, _CHUNK_BYTES) for offset in range(0, backup.size, _CHUNK_BYTES))
     save_snapshot(snapshots, _meta(identity.voters), chunks)
+    (directory / RESTORED_MARKER).touch()
     load_or_save_identity(directory, identity, replace=True)
 
 

@@ -15,6 +15,8 @@ REPLACE_NODE_HINT = (
     "--join): it copies the data from the other nodes."
 )
 """The advice that ends most error messages about data that cannot be trusted."""
+RESTORED_MARKER = "restored"
+"""An empty file in a directory that was restored from a backup, and has no log yet."""
 _IDENTITY_FILE = "identity.json"
 _LOCK_FILE = "lock"
 _VERSION = 3

@@ -216,6 +216,11 @@ class Persister:
         self._stopping = threading.Event()
 
     @property
+    def has_log(self) -> bool:
+        """Whether the directory has a WAL segment. `recover` creates the first one."""
+        return any(self._log_directory.glob("*.wal"))
+
+    @property
     def segment_count(self) -> int:
         """The number of WAL segments on disk."""
         return len(self._segments)
