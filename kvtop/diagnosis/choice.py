@@ -27,8 +27,9 @@ from kvtop.diagnosis.causes.cause import Cause
 from kvtop.diagnosis.causes.selection import cause_of
 from kvtop.diagnosis.decision_table import RuleLog
 from kvtop.diagnosis.impact import DISTINCT_TAIL, SlowRequests
+from kvtop.diagnosis.places import shares_in
 from kvtop.diagnosis.snapshot import Snapshot
-from kvtop.diagnosis.subjects import Subject, requests_of, work_of
+from kvtop.diagnosis.subjects import Subject, breakdown_of, requests_of, work_of
 from kvtop.model.events import ThreadState
 
 MIN_SHARE_OF_GAP = 0.5
@@ -71,10 +72,23 @@ def choose_cause(snapshot: Snapshot, run: RunAccount | None, rule_log: RuleLog) 
 def _cause_of_requests(
     snapshot: Snapshot, route: SlowRoute, work: Subject, of_work: Cause | None
 ) -> Cause | None:
-    cause = cause_of(snapshot, requests_of(snapshot, route, work))
+    subject = requests_of(snapshot, route, work)
+    if not subject.is_of_requests and _misses_pattern(of_work, route):
+        subject = breakdown_of(snapshot, route)
+    cause = cause_of(snapshot, subject)
     if cause is not None and of_work is not None and _fills_gap(of_work, cause):
         return cause_of(snapshot, replace(work, route=route))
     return cause
+
+
+def _misses_pattern(of_work: Cause | None, route: SlowRoute) -> bool:
+    """Return whether the requests' waits coincide with something other than ``of_work``."""
+    if not (stacks := route.tail_work.stacks):
+        return bool(route.reply_period)
+    if of_work is None or of_work.place is None:
+        return True
+    [share] = shares_in(of_work.snapshot.profile.table, stacks, of_work.place.by_importance[:1])
+    return share <= 1 / 2
 
 
 def _fills_gap(of_work: Cause, of_requests: Cause) -> bool:

@@ -67,6 +67,7 @@ from kvtop.diagnosis.wording.phrases import (
     UNPARSED_DETAIL,
     activity,
     join_sentences,
+    optional,
     waiting_text,
 )
 from kvtop.diagnosis.wording.rows import MAX_REQUEST_LENGTH, call_phrase
@@ -123,6 +124,8 @@ class CauseDescription(Struct, frozen=True):
     worker did meanwhile."""
     runner_up: CauseDescription | None = None
     """A second cause with nearly as much time."""
+    file: str = ""
+    """The file that is written only during the slowest requests, or ""."""
 
     def template(
         self, finding: Finding, headline: Callable[[Panes], str] | None = None
@@ -131,7 +134,7 @@ class CauseDescription(Struct, frozen=True):
 
         ``headline`` overrides the default headline.
         """
-        cause = self._cause if self.part is not None else None
+        cause = self.cause if self.part is not None else None
         return FindingTemplate(finding, headline or self.headline, self.outline, self.place, cause)
 
     def headline(self, panes: Panes) -> str:
@@ -145,7 +148,7 @@ class CauseDescription(Struct, frozen=True):
             main_clause = self._work_headline(panes)
         return self._with_other_clauses(main_clause, panes)
 
-    def _cause(self, panes: Panes) -> str:
+    def cause(self, panes: Panes) -> str:
         """Return the headline without its leading run time or request latency."""
         if self.subject.is_of_requests:
             main_clause = self._route_and_share(panes)
@@ -157,7 +160,8 @@ class CauseDescription(Struct, frozen=True):
 
     def _with_other_clauses(self, main_clause: str, panes: Panes) -> str:
         other_side = self.other_side.brief_text(panes.locate) if self.other_side else ""
-        text = "; ".join(filter(None, (main_clause, other_side, self.work_label)))
+        clauses = main_clause, other_side, self.work_label, optional("writing ", self.file)
+        text = "; ".join(filter(None, clauses))
         return text + self._runner_up_sentence(panes)
 
     def _runner_up_sentence(self, panes: Panes) -> str:
@@ -173,10 +177,6 @@ class CauseDescription(Struct, frozen=True):
         if self.subject.run is not None:
             return f". Another {second._time_and_activity(panes)}"
         return f". {second._work_headline(panes)}"
-
-    def share_of_requests(self, panes: Panes) -> str:
-        """Return a text like ``GET /orders: 80% in build_csv``, for a server's summary."""
-        return self._route_and_share(panes) + self._runner_up_sentence(panes)
 
     def _route_and_share(self, panes: Panes) -> str:
         assert self.subject.route is not None
@@ -221,7 +221,8 @@ class CauseDescription(Struct, frozen=True):
             # Only the program's overall work is known. That work may be for other routes, so it
             # gets a sentence of its own.
             is_unknown = route.row.phase is Phase.UNKNOWN and not route.row.is_of_goroutines
-            doubt = " for an unknown reason" if is_unknown else ""
+            names_work = self.part is not None or self.work_label
+            doubt = " for an unknown reason" if is_unknown and not names_work else ""
             return f"{route_title(route)}{doubt}. {self._work_headline(panes)}"
         return f"{route_title(route.with_mean())}: {self._share_and_activity(panes)}"
 
@@ -337,6 +338,7 @@ def describe_cause(cause: Cause, rule: LabelRule | None = None) -> CauseDescript
         says,
         _is_queued_behind_place(cause),
         describe_cause(cause.runner_up) if cause.runner_up else None,
+        cause.written_file,
     )
 
 
@@ -552,6 +554,8 @@ def _handshakes(cause: Cause) -> str:
 def _next_tool(cause: Cause) -> str:
     """Return advice on how to investigate a cause that kvtop cannot see into, or ""."""
     row, reason = cause.row, cause.reason
+    if cause.reply_period and cause.subject.route and cause.subject.route.waits_for_tick:
+        return "find the timer or batch interval of that length, and shorten it or act at once"
     if cause.state is ThreadState.KERNEL:
         return "press w to see the kernel function that it waits in"
     if reason is not None and reason.is_safepoint:

@@ -32,8 +32,10 @@ from kvtop.analysis.outline.model import (
     TimeCategory,
 )
 from kvtop.analysis.requests.observed import UNNAMED_PROCESS
+from kvtop.analysis.requests.slow_route import WITHOUT_WORK
 from kvtop.analysis.requests.stages import STORE_PHASES, Phase
 from kvtop.analysis.requests.table import outlasts_one_sleep
+from kvtop.analysis.requests.tail_work import MIN_SHARE_OF_OTHER_SIDE
 from kvtop.analysis.threads.lock_holders import holders_work
 from kvtop.analysis.wall_time.mutex_holders import waits_on_mutex
 from kvtop.analysis.wall_time.process_totals import most_common_name
@@ -57,19 +59,47 @@ from kvtop.model.events import KernelState, OnSocket, ThreadState
 from kvtop.model.profile.code_origin import is_in_c_library
 from kvtop.model.profile.labels import object_name
 from kvtop.model.profile.stacks import StackTable
-from kvtop.util.formatting import duration_text, listing
+from kvtop.util.formatting import duration_text, listing, significant
 
 LOCK_STATES = ThreadState.LOCK, ThreadState.CONNECTION, ThreadState.GIL
 _ENDED_BY_A_THREAD = *LOCK_STATES, ThreadState.QUEUE, ThreadState.THREAD
-
-MIN_SHARE_OF_OTHER_SIDE = 0.3
-"""Minimum fraction of a wait that another thread's activity must cover to be named as the cause. A
-shorter activity may have happened before the wait.
-"""
+_AT_WORK = KernelState.RUNNING, KernelState.SYNC, KernelState.DISK, KernelState.STOPPED
 
 
 def other_side(cause: Cause) -> Clause | None:
-    """Return a clause on what the lock holder, worker, server or child did during a wait."""
+    """Return a clause on what the lock holder, worker, server or child did during a wait.
+
+    If that names no work, the clause says what the wait coincides with.
+    """
+    if cause.reply_period and (route := cause.subject.route):
+        timer = "it fires" if cause.state is ThreadState.TIMER else "a timer releases the replies"
+        how = timer if route.waits_for_tick else "replies go out in batches"
+        return Clause(f"{how} every {duration_text(significant(cause.reply_period, 2))}")
+    awaited = _awaited_activity(cause)
+    is_idle = cause.reason is None or cause.reason.state in WITHOUT_WORK
+    if cause.concurrent_place and (awaited is None or awaited.place is None or is_idle):
+        return Clause("meanwhile the server runs", cause.concurrent_place, " ")
+    if is_idle and _are_all_members_idle(cause):
+        return Clause("all members are idle meanwhile, so they wait for a timer or the network")
+    return awaited
+
+
+def _are_all_members_idle(cause: Cause) -> bool:
+    """Return whether no member of a store does enough to explain why its requests wait."""
+    snapshot, route, row, reason = cause.snapshot, cause.subject.route, cause.row, cause.reason
+    if route is None or row is None or reason is None or route.is_tail or row.hops or reason.hops:
+        return False
+    is_store = snapshot.traffic is not None and snapshot.traffic.serves_peers
+    is_named = row.phase in STORE_PHASES or cause.state in (ThreadState.SLEEP, ThreadState.TIMER)
+    if is_named or not is_store or len(snapshot.program.processes) == 1:
+        return False
+    busy = total_seconds(piece for piece in snapshot.breakdown.slices if piece.channel in _AT_WORK)
+    # Requests overlap, and one wait can hold up all of them.
+    waiting = min(route.table.count * row.times.mean, snapshot.program.seconds)
+    return busy < MIN_SHARE_OF_OTHER_SIDE * waiting
+
+
+def _awaited_activity(cause: Cause) -> Clause | None:
     # The first clause says "waiting for garbage collection" already.
     if cause.waits_for_collector and cause.phase is Phase.BLOCKED:
         return None
@@ -115,9 +145,8 @@ def _inside_of_row(cause: Cause) -> Clause | None:
     reasons = _reasons_below(cause.part)
     known = [part for part in reasons if part.state is not ThreadState.UNOBSERVED]
     weight = cause.part.weight
-    if cause.phase in STORE_PHASES and any(part.function for part in known):
-        # Ignore run-queue delay. Nodes that share a host delay each other, but the user can change
-        # only the function.
+    if any(part.function for part in known):
+        # Ignore run-queue delay, which only prolongs the function that the user can change.
         weight -= sum(part.weight for part in known if part.state is ThreadState.RUNNABLE)
         known = [part for part in known if part.state is not ThreadState.RUNNABLE]
     largest = max(known, key=lambda part: part.weight, default=None)

@@ -3,9 +3,9 @@
 `ProgramAnalyzer` calls `run_rules`, which is deterministic:
 
 1. `choice` finds the cause, which is where the time goes.
-2. If somebody waits too long, the cause is a problem, and is called the bottleneck. A label rule
-   may then recognize the kind of work. A server whose traced requests are fast can still be
-   saturated, or have unread requests. Its bottleneck is then taken from the program's overall work.
+2. A label rule may recognize the kind of work. If somebody waits too long, the cause is a problem,
+   and is called the bottleneck. A server whose traced requests are fast can still be saturated, or
+   have unread requests. Its bottleneck is then taken from the program's overall work.
 3. `run_rules` checks for exhausted resources, hangs, busy loops and leaks.
 
 The usual order is a hang, busy loops, resource limits that slow everything down, the bottleneck,
@@ -21,6 +21,7 @@ For a finished command, limits and leaks precede the bottleneck only if they are
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import cache, partial
 from statistics import fmean
 
 from msgspec import Struct
@@ -46,7 +47,7 @@ from kvtop.diagnosis.impact import (
     RequestProfile,
     SlowRequests,
 )
-from kvtop.diagnosis.label_rules import LABEL_RULES, STORE_FAULTS, LabelRule
+from kvtop.diagnosis.label_rules import LABEL_RULES, STORE_FAULTS, LabelOf, LabelRule
 from kvtop.diagnosis.main_finding import template_of
 from kvtop.diagnosis.model import Finding, Kind, Severity
 from kvtop.diagnosis.peer_connections import peer_findings, possible_peers_note
@@ -123,7 +124,8 @@ class _Bottleneck(Struct, frozen=True):
 
         Such a wait is not reported as a problem.
         """
-        return self.rule is None and self.cause.is_unexplained and not self.delays_clients
+        is_explained = self.rule or self.cause.has_pattern_in_time or not self.cause.is_unexplained
+        return not is_explained and not self.delays_clients
 
 
 def run_rules(snapshot: Snapshot, run: RunAccount | None, rule_log: RuleLog) -> Verdict:
@@ -133,20 +135,21 @@ def run_rules(snapshot: Snapshot, run: RunAccount | None, rule_log: RuleLog) -> 
     route = cause.subject.route if cause else None
     is_slow = choice.is_of_tail or (cause is not None and _is_slow(cause, impact, rule_log))
     is_awaited = is_slow or run is not None or rule_log.first(AWAITED, impact) is not None
+    label_of = cache(partial(_label_rule_of, rule_log=rule_log))
 
     if run is not None:
-        bottleneck = _bottleneck_of_run(run, cause, rule_log) if cause else None
+        bottleneck = _bottleneck_of_run(run, cause, label_of) if cause else None
         summary = summarize_run(run, cause, _caveat(run))
     else:
-        summary = summarize(snapshot, choice)
+        summary = summarize(snapshot, choice, label_of)
         if cause is not None and (is_slow or rule_log.first(STORE_FAULTS, cause)):
-            bottleneck = _bottleneck_of_requests(cause, choice.of_work, rule_log)
+            bottleneck = _bottleneck_of_requests(cause, label_of(cause), choice.of_work, rule_log)
         elif cause is not None and cause.explains_store:
             # A replicated store needs a sync and a round trip, so a latency of a few milliseconds
             # is not a problem in itself.
-            bottleneck = _Bottleneck(cause, None, Severity.INFO) if is_awaited else None
+            bottleneck = _Bottleneck(cause, label_of(cause), Severity.INFO) if is_awaited else None
         elif choice.of_work and is_awaited and not _requests_only_lack_cpu(snapshot, impact):
-            bottleneck = _bottleneck_of_work(choice.of_work, impact, rule_log)
+            bottleneck = _bottleneck_of_work(choice.of_work, impact, label_of)
         else:
             bottleneck = None
         if bottleneck is not None and bottleneck.may_be_by_design:
@@ -203,7 +206,7 @@ def _label_rule_of(cause: Cause, rule_log: RuleLog) -> LabelRule | None:
     return rule_log.first(LABEL_RULES, cause, cause.place.main.symbol if cause.place else "")
 
 
-def _bottleneck_of_run(run: RunAccount, cause: Cause, rule_log: RuleLog) -> _Bottleneck | None:
+def _bottleneck_of_run(run: RunAccount, cause: Cause, label_of: LabelOf) -> _Bottleneck | None:
     """Return the bottleneck of a finished command, or None if its cause is not well understood.
 
     A cause qualifies if a rule recognizes it, if a function or child process can be blamed, or if
@@ -216,7 +219,7 @@ def _bottleneck_of_run(run: RunAccount, cause: Cause, rule_log: RuleLog) -> _Bot
         is_named = cause.stands_out and (
             cause.has_function or isinstance(cause.part.about, InChildren)
         )
-    rule = _label_rule_of(cause, rule_log) if cause.stands_out or is_named else None
+    rule = label_of(cause) if cause.stands_out or is_named else None
     is_explained = rule is not None or (is_named and not cause.is_unexplained)
     is_active = cause.state.is_active and cause.state is not ThreadState.RUNNABLE
     return _Bottleneck(cause, rule, note=_caveat(run)) if is_active and is_explained else None
@@ -230,25 +233,28 @@ def _caveat(run: RunAccount) -> str:
 
 
 def _bottleneck_of_requests(
-    cause: Cause, work_cause: Cause | None, rule_log: RuleLog
+    cause: Cause, rule: LabelRule | None, work_cause: Cause | None, rule_log: RuleLog
 ) -> _Bottleneck | None:
     """Return the bottleneck of slow requests, or None if they do ordinary, spread-out work."""
     assert cause.subject.route is not None
-    rule = _label_rule_of(cause, rule_log)
-    if rule is not None or rule_log.applies(STALL, SlowRequests(cause.subject.route)):
+    if (
+        rule
+        or cause.has_pattern_in_time
+        or rule_log.applies(STALL, SlowRequests(cause.subject.route))
+    ):
         return _Bottleneck(cause, rule)
     is_ordinary = rule_log.applies(ORDINARY, RequestProfile(cause.subject, work_cause))
     return None if is_ordinary else _Bottleneck(cause, None)
 
 
-def _bottleneck_of_work(cause: Cause, impact: Impact, rule_log: RuleLog) -> _Bottleneck | None:
+def _bottleneck_of_work(cause: Cause, impact: Impact, label_of: LabelOf) -> _Bottleneck | None:
     snapshot = cause.snapshot
     if total_seconds(snapshot.work) < snapshot.min_relevant_seconds:
         return None
     clients_wait = RuleLog().first(CLIENTS_WAIT, impact) is not None
     if clients_wait and _is_light_computing(cause):
         return None
-    rule = _label_rule_of(cause, rule_log)
+    rule = label_of(cause)
     if not (cause.stands_out or rule or clients_wait):
         return None
     note = _polled_latency(snapshot) if clients_wait and not snapshot.has_measured_requests else ""

@@ -74,6 +74,11 @@ def requests_of(snapshot: Snapshot, route: SlowRoute, work: Subject) -> Subject:
     is_locked = route.row.state is ThreadState.TRANSACTION and not route.name and not route.row.hops
     if is_locked or has_guessed_phases(snapshot, route):
         return Subject(work.outline, route=route)
+    return breakdown_of(snapshot, route)
+
+
+def breakdown_of(snapshot: Snapshot, route: SlowRoute) -> Subject:
+    """Return the `Subject` that has a route's own latency breakdown, however little it says."""
     outline = route_outline(snapshot.profile.table, route, _task_waits(snapshot, route))
     return Subject(outline, route=route, is_of_requests=True)
 

@@ -28,7 +28,7 @@ def test_the_rows_that_apply_come_first() -> None:
 def test_a_healthy_program_shows_why_nobody_is_taken_to_wait() -> None:
     lines = explanation(with_share(0.9, "_int_malloc libc.so.6", cpu=0.1))
     assert "  no   busy_share_of_job at least 0.3: measured 0.1" in lines
-    assert not any("APPLIES" in line for line in lines)
+    assert [line for line in lines if "APPLIES" in line] == ["memory-copying [main]: APPLIES"]
 
 
 def test_without_enough_data_the_reason_is_given() -> None:

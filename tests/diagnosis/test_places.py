@@ -9,6 +9,7 @@ from kvtop.formats.svg.write import write_svg
 from kvtop.model.events import KernelState, Role, SourceExcerpt, Target, TargetsChanged
 from kvtop.model.profile.frames import Frame, FrameKind, make_frame
 from kvtop.model.profile.model import ProfileMeta
+from tests.diagnosis.command_run import CommandRun
 from tests.diagnosis.scenario import (
     CALLS_UPSTREAM,
     PID,
@@ -30,6 +31,7 @@ from tests.diagnosis.stacks import (
     package,
     stdlib,
 )
+from tests.factories.activity import PolledThread
 
 
 @pytest.mark.parametrize(
@@ -199,6 +201,12 @@ def test_a_thread_past_the_lock_is_described_by_what_it_waits_for() -> None:
     assert text.endswith("in sell (shop.py:4)")
 
 
+def test_the_call_in_which_the_holder_sleeps_is_named() -> None:
+    upload = package("Bucket.upload_file", "boto/bucket.py")
+    text = contended(KernelState.SLEEP, app("<module>"), app("sell", 4), upload)
+    assert text.endswith("sleeps in sell (shop.py:4) → Bucket.upload_file")
+
+
 def test_a_sleep_in_the_function_that_waits_is_mentioned() -> None:
     nanosleep = Frame("hrtimer_nanosleep", "[kernel]", FrameKind.KERNEL)
     text = contended(KernelState.SLEEP, app("<module>"), app("sell", 4), nanosleep)
@@ -260,3 +268,37 @@ def test_a_program_with_many_named_functions_is_not_said_to_have_no_symbols() ->
         scenario.cpu_samples(60, f"step_{step} /usr/bin/bash")
     assert "has no symbols" not in scenario.text
     assert "symbols-missing" not in scenario.rule_ids
+
+
+def test_a_library_call_on_a_pools_thread_is_not_passed_over_for_a_minor_function() -> None:
+    worker = (
+        stdlib("_worker", "concurrent/futures/thread.py"),
+        stdlib("_WorkItem.run", "concurrent/futures/thread.py"),
+    )
+    scenario = Scenario().process({KernelState.RUNNING: 20}, {KernelState.FUTEX: 20}, cpu=0.5)
+    scenario.cpu_samples(940, *worker, "deflate libz.so.1").cpu_samples(60, *worker, app("encode"))
+
+    assert "deflate (libz) uses 94% of CPU time" in scenario.headline
+
+
+def test_a_function_that_mixes_several_waits_is_not_described_by_its_cpu_time() -> None:
+    waits = {KernelState.SLEEP: 7, KernelState.DISK: 6, KernelState.SYNC: 1, KernelState.PIPE: 6}
+    threads = [PolledThread(PID + 9, "zip", 0.5, 0.0, 50, ((KernelState.RUNNING, 20),))]
+    scenario = Scenario().process(waits, cpu=0.01, more_threads=tuple(threads))
+    for state in KernelState.SLEEP, KernelState.DISK, KernelState.PIPE:
+        scenario.waits(0.3, state, app("main"), app("produce"))
+    scenario.cpu_samples(10, app("main"), app("produce"))
+    scenario.cpu_samples(990, "start_thread libc.so.6", "deflate libz.so.1", tid=PID + 9)
+
+    assert "deflate (libz) uses 99% of CPU time" in scenario.headline
+
+
+def test_sleeps_on_adjacent_lines_get_a_row_each() -> None:
+    run = CommandRun("shop").waits(3, KernelState.SLEEP, app("main"), app("fetch", 12))
+    run.waits(2, KernelState.SLEEP, app("main"), app("fetch", 13))
+
+    assert [(row.text, round(row.seconds)) for row in run.diagnose().summary.outline] == [
+        ("sleeping in fetch (shop.py)", 5),
+        ("fetch (shop.py:12)", 3),
+        ("fetch (shop.py:13)", 2),
+    ]

@@ -644,7 +644,7 @@ def test_the_programs_hot_function_is_not_given_as_the_cause_of_an_unexplained_r
 
     headline = serve(server, InState(KernelState.UNOBSERVED, 0.3)).first.headline
 
-    assert "ms for an unknown reason. crunch" in headline
+    assert "ms. crunch" in headline
 
 
 def test_nothing_is_said_about_a_worker_that_was_not_traced() -> None:

@@ -92,7 +92,10 @@ def test_a_healthy_program_is_summarized_by_its_longest_wait() -> None:
         .waits(0.84, KernelState.EVENTS, *EVENT_LOOP)
         .waits(0.16, KernelState.DISK, *EVENT_LOOP, app("save", 4))
     )
-    assert scenario.headline == "CPU under 1%. save (shop.py:4) waits for disk I/O"
+    assert (
+        scenario.headline
+        == "CPU under 1%. save (shop.py:4) waits for disk I/O; the event loop is blocked"
+    )
 
 
 def test_a_request_handlers_wait_is_summarized_even_if_no_client_is_seen_to_wait() -> None:

@@ -46,7 +46,7 @@ def test_a_headline_names_the_call_into_a_library_and_not_its_decorator() -> Non
 
 
 def test_the_row_of_the_cause_has_its_whole_chain_of_calls() -> None:
-    steps = [package(f"step{number}", "table/group.py") for number in range(8)]
+    steps = [package(f"step{number}", "table/group.py") for number in range(6)]
     scenario = cpu_bound().cpu_samples(700, app("report", 9), *steps).cpu_samples(300, app("load"))
 
     assert " → ".join(step.symbol for step in steps) in scenario.first.outline[1].text

@@ -12,6 +12,7 @@ For a server whose requests the kernel has timed, the steps are:
    a CPU" or "calling postgres", in the proportions of the stages.
 3. `functions` finds the function behind each row, from the stack samples taken during its stages.
 4. `slow_route` finds the slow route and its largest row, which `kvtop.diagnosis` then explains.
+   For a slow tail, `tail_work` adds what the server does only during those requests.
 5. `outline` turns the rows and their stacks into the short tree that a finding shows.
 
 The clients and nodes of kvtop's own Raft store time their requests themselves. `traces` joins their

@@ -6,21 +6,16 @@ the requests arrive and are replicated:
     ms        0         10        20        30
     calls       |    |      |          |  |
     replies             ||        |         ||
-
-How well some times fit a grid is measured by their *mean resultant length*, from circular
-statistics. Each time is a unit vector whose angle is its phase within the period. The length of the
-mean vector is 1 if all times have the same phase, and near 0 if the phases are spread evenly.
 """
 
 from __future__ import annotations
 
-from cmath import rect
 from collections.abc import Sequence
 from itertools import pairwise
-from math import tau
 from statistics import fmean
 
 from kvtop.collectors.requests.records import Exchange
+from kvtop.util.timer_grid import MIN_FIT, MIN_TICKS, TOLERANCE_OF_GAPS, fit
 
 _MIN_PERIOD = 0.004
 """The shortest timer period that is detected, in seconds. Shorter periods would be lost in the
@@ -28,18 +23,10 @@ jitter of about a millisecond.
 """
 _MIN_GAP_BETWEEN_BATCHES = _MIN_PERIOD / 2
 """Replies that follow each other within fewer seconds belong to the same tick of a timer."""
-_MIN_BATCHES = 8
-"""The number of reply batches needed to detect a timer. With fewer, some period would fit by
-chance."""
-_MIN_FIT_OF_REPLIES = 0.8
-"""The minimum mean resultant length (a measure of phase alignment) for replies to count as
-periodic. This allows a jitter of 10% of the period."""
 _MAX_FIT_OF_CALLS = 0.5
-"""Peer calls and request arrivals count as not periodic if their phase alignment (`_fit`) is at
+"""Peer calls and request arrivals count as not periodic if their phase alignment (`fit`) is at
 most this.
 """
-_TOLERANCE_OF_GAPS = 0.25
-"""The fraction of the period by which the gap between two consecutive ticks may be off."""
 
 
 def reply_period(requests: Sequence[Exchange], calls: Sequence[Exchange]) -> float:
@@ -52,24 +39,19 @@ def reply_period(requests: Sequence[Exchange], calls: Sequence[Exchange]) -> flo
     batches = [
         later for earlier, later in pairwise(replies) if later - earlier >= _MIN_GAP_BETWEEN_BATCHES
     ]
-    if len(batches) < _MIN_BATCHES or not calls:
+    if len(batches) < MIN_TICKS or not calls:
         return 0.0
     period = _estimate_period(batches)
-    if period < _MIN_PERIOD or _fit(replies, period) < _MIN_FIT_OF_REPLIES:
+    if period < _MIN_PERIOD or fit(replies, period) < MIN_FIT:
         return 0.0
     others = [call.began for call in calls], [request.began for request in requests]
-    return period if all(_fit(times, period) <= _MAX_FIT_OF_CALLS for times in others) else 0.0
+    return period if all(fit(times, period) <= _MAX_FIT_OF_CALLS for times in others) else 0.0
 
 
 def _estimate_period(times: Sequence[float]) -> float:
     """Estimate a timer's period from the short gaps in ``times``. Long gaps span several ticks."""
     gaps = sorted(later - earlier for earlier, later in pairwise(times))
     short_gap = gaps[len(gaps) // 4]
-    rough = fmean(gap for gap in gaps if abs(gap - short_gap) <= _TOLERANCE_OF_GAPS * short_gap)
+    rough = fmean(gap for gap in gaps if abs(gap - short_gap) <= TOLERANCE_OF_GAPS * short_gap)
     ticks = sum(round(gap / rough) for gap in gaps)
     return (times[-1] - times[0]) / ticks
-
-
-def _fit(times: Sequence[float], period: float) -> float:
-    """Return how well ``times`` align with ``period``, from 0 to 1 (the mean resultant length)."""
-    return abs(sum(rect(1, tau * (time - times[0]) / period) for time in times)) / len(times)

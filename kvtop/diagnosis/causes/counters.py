@@ -73,6 +73,13 @@ class CauseCounters(Struct, frozen=True, dict=True):
         return ratio(self.program.io_bytes_per_second, self.snapshot.request_rate)
 
     @cached_property
+    def is_pipelined(self) -> bool:
+        """Whether clients already send several commands at a time."""
+        requests = self.snapshot.traffic.requests if self.snapshot.traffic else ()
+        has_batches = sum(request.messages > 1 for request in requests) > len(requests) / 2
+        return has_batches or self.io_calls_per_request < 1
+
+    @cached_property
     def has_untraced_clients(self) -> bool:
         """Whether the program receives requests, but their rate is unknown."""
         has_clients = any(process.receives_requests for process in self.program.processes)

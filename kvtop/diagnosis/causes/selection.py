@@ -27,7 +27,8 @@ from msgspec.structs import replace
 
 from kvtop.analysis.outline.causes import causes
 from kvtop.analysis.outline.model import Outline, Part, TimeCategory, walk
-from kvtop.analysis.wall_time.slices import microseconds_by_stack
+from kvtop.analysis.outline.tree import MIN_SHARE_OF_CAUSE, MIN_SHARE_OF_PART
+from kvtop.analysis.wall_time.slices import microseconds_by_stack, total_seconds
 from kvtop.diagnosis.causes.cause import Cause
 from kvtop.diagnosis.places import Place
 from kvtop.diagnosis.snapshot import Snapshot
@@ -51,6 +52,7 @@ def cause_of(snapshot: Snapshot, subject: Subject) -> Cause | None:
     outline = subject.outline
     candidates = subject.run.causes if subject.run is not None else causes(outline)
     if not subject.is_in_seconds:  # The outline is the program's work, summed over its threads.
+        candidates = _without_idle_mixtures(snapshot, subject, candidates)
         candidates = [part for part in candidates if not _is_supervisors_wait(part, outline)]
         # A wait for another thread goes first, because it gives both sides: the wait shows who is
         # delayed, and `other_side` adds what the awaited thread does.
@@ -66,6 +68,25 @@ def cause_of(snapshot: Snapshot, subject: Subject) -> Cause | None:
     if subject.is_of_requests and outline.parts:
         return Cause(snapshot, subject, max(outline.parts, key=lambda part: part.weight))
     return Cause(snapshot, subject, _all_in_main_state(snapshot, outline), is_part=False)
+
+
+def _without_idle_mixtures(
+    snapshot: Snapshot, subject: Subject, parts: Iterable[Part]
+) -> list[Part]:
+    """Replace each part that mixes several waits, and hardly computes, by its largest waits.
+
+    A mixture is described by its share of the CPU time, which would say nothing about such a part.
+    """
+    on_cpu = total_seconds(piece for piece in snapshot.work if piece.state is ThreadState.ON_CPU)
+    min_weight, kept = MIN_SHARE_OF_CAUSE * subject.outline.working, []
+    for part in parts:
+        cause = Cause(snapshot, subject, part)
+        if part.category is None and total_seconds(cause.slices) < MIN_SHARE_OF_PART * on_cpu:
+            waits = (child for child in walk(part.children) if child.category is not None)
+            kept += [wait for wait in waits if wait.stands_out and wait.weight >= min_weight]
+        else:
+            kept.append(part)
+    return sorted(kept, key=lambda part: part.weight, reverse=True)
 
 
 def _runner_up(cause: Cause) -> Cause | None:

@@ -19,6 +19,7 @@ requests.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from itertools import groupby, takewhile
 
@@ -49,6 +50,7 @@ from kvtop.analysis.outline.model import (
     shown,
     walk,
 )
+from kvtop.analysis.outline.names import is_generic, is_upkeep, passes_on
 from kvtop.analysis.outline.tree import MIN_SHARE_OF_PART
 from kvtop.analysis.requests.outline import described_state
 from kvtop.analysis.requests.stages import Phase
@@ -59,8 +61,9 @@ from kvtop.diagnosis.wording.command import MAX_COMMAND_LENGTH, commands_text
 from kvtop.diagnosis.wording.phrases import function_location, function_name, waiting_text
 from kvtop.diagnosis.wording.rows import MAX_REQUEST_LENGTH, reason_phrase, row_phrase
 from kvtop.model.events import ThreadState
-from kvtop.model.profile.code_origin import CodeOrigin, code_origin, is_anonymous
+from kvtop.model.profile.code_origin import MAX_NAME_LENGTH, CodeOrigin, code_origin, is_anonymous
 from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.labels import shorten, strip_arguments
 from kvtop.model.profile.modules import installed_package
 from kvtop.model.profile.request_labels import shorten_request
 from kvtop.util.formatting import duration_text
@@ -70,9 +73,11 @@ _MAX_STATEMENT_LENGTH = 46
 """Maximum length of an SQL statement, in characters, in a row that also says what the statement
 waits for.
 """
+_NAMESPACES = re.compile(r"^([a-z]\w*::)+(?=[A-Z]\w*::)")
+"""Matches the namespaces before a class that needs none, as in ``rocksdb::DBImpl::Get``."""
 MAX_FUNCTIONS_IN_ROW = 4
-_MAX_FUNCTIONS_IN_CHAIN = 12
-"""Maximum number of functions that `_whole_chain` returns, which is about four printed lines. A
+_MAX_FUNCTIONS_IN_CHAIN = 6
+"""Maximum number of functions that `_whole_chain` returns, which is about two printed lines. A
 longer chain loses its outermost callers.
 """
 
@@ -134,7 +139,16 @@ class OutlineWriter(Struct, frozen=True):
             yield replace(row, state=described_state(part))
             below = "" if indent is None else indent + ("  " if is_last else "│ ")
             children = _by_weight(_children_with_own_lines(part) or part.children)
+            children = children or self._sleeps_by_line(part)
             yield from self._rows_of(children, part.category, below, has_more=False)
+
+    def _sleeps_by_line(self, part: Part) -> list[Part]:
+        """Return a node for each line that is large enough, if a function sleeps at several."""
+        return [
+            Part(share * part.weight, part.category, (part.function._replace(line=line),))
+            for line, share in part.lines.items()
+            if part.function and share * part.weight >= MIN_SHARE_OF_PART * self.outline.total
+        ]
 
     def describe(
         self, part: Part, implied: TimeCategory | None
@@ -144,7 +158,8 @@ class OutlineWriter(Struct, frozen=True):
         The texts are sorted longest first. They omit the time category ``implied``, which the
         parent row already states.
         """
-        chain = self._located_chain(part)
+        is_only_category = part.only_dispatches and part.category not in (None, implied)
+        chain = [] if is_only_category else self._located_chain(part)
         named = [without_ambiguous_line(part, function) for function in chain]
         texts = self._texts(part, named, None if part.category == implied else part.category)
         return texts, _function_to_open(chain)
@@ -163,8 +178,6 @@ class OutlineWriter(Struct, frozen=True):
         )
 
     def _located_chain(self, part: Part) -> list[AppFunction]:
-        if part.only_dispatches and part.category is not None:
-            return []
         chain = list(part.chain[-1:] if part.calls_back else part.chain)
         for index in _located_indices(chain):
             chain[index] = self.locate(chain[index], part.stacks)
@@ -177,7 +190,13 @@ class OutlineWriter(Struct, frozen=True):
         indices = _by_importance(chain, part.state is ThreadState.UPSTREAM)[: self.max_functions]
         paths = [_path(chain, indices[:count]) for count in range(len(indices), 0, -1)]
         if chain and self._leads_to_culprit(part):
-            paths.insert(0, _path(chain, list({*indices, *_whole_chain(chain)})))
+            named = [
+                index
+                for index, function in enumerate(chain)
+                if function.frame in self.culprits and not is_generic(function.frame)
+                if is_library_work(function.frame) or is_upkeep(function.frame)
+            ][-2:]
+            paths.insert(0, _path(chain, list({*indices, *named, *_whole_chain(chain)})))
         if part.is_remainder:
             paths = [f"{path}, called from elsewhere" for path in paths]
         if not phrase:
@@ -232,6 +251,8 @@ def without_ambiguous_line(part: Part, function: AppFunction) -> AppFunction:
     """Return ``function``, without its line if the time in ``part`` comes from several lines."""
     if _children_with_own_lines(part) and function.frame == part.chain[-1].frame:
         return function._replace(line=0)
+    if part.lines and part.function and function.frame == part.function.frame:
+        return function._replace(line=0)
     is_spread = isinstance(part.about, Row) and function.frame in part.about.on_several_lines
     return function._replace(line=0) if is_spread else function
 
@@ -258,10 +279,18 @@ def _children_with_own_lines(part: Part) -> list[Part]:
 
 def _path(chain: Sequence[AppFunction], indices: Sequence[int]) -> str:
     located = _located_indices(chain)
-    names = (
-        (function_location if i in located else function_name)(chain[i]) for i in sorted(indices)
+    names = {index: row_name(chain[index]) for index in sorted(indices)}
+    return " → ".join(
+        function_location(chain[index], name) if index in located else name
+        for index, name in names.items()
     )
-    return " → ".join(names)
+
+
+def row_name(function: AppFunction) -> str:
+    """Return a function's name without its Go import path, or the namespaces of its class."""
+    if function.frame.language == "go":
+        return shorten(strip_arguments(function.symbol).rpartition("/")[2], MAX_NAME_LENGTH)
+    return _NAMESPACES.sub("", function_name(function))
 
 
 def _by_weight(parts: Sequence[Part]) -> list[Part]:
@@ -316,7 +345,7 @@ def _is_layer(frame: Frame) -> bool:
 
 
 def _only_passes_on(frame: Frame) -> bool:
-    return is_decorator(frame) or is_anonymous(frame) or is_closure(frame)
+    return is_decorator(frame) or is_anonymous(frame) or is_closure(frame) or passes_on(frame)
 
 
 def _by_importance(chain: Sequence[AppFunction], calls_server: bool) -> list[int]:
@@ -342,11 +371,15 @@ def _by_importance(chain: Sequence[AppFunction], calls_server: bool) -> list[int
     exits = [index for index in exits if not _is_layer(chain[index].frame)]
     callers = list(takewhile(lambda index: _is_caller(chain, index, main), reversed(range(main))))
     callers = [index for index in callers if not _is_layer(chain[index].frame)]
+    callers = [index for index in callers if not passes_on(chain[index].frame)]
     if calls_server:  # The functions in the same file are the client's own wrappers.
         outside = [index for index in callers if chain[index].file != chain[main].file]
         callers = outside or callers
     first = [*own, main] if own and chain[own[0]].file else [main, *own]
     entries = library_entries([function.frame for function in chain])[::-1]
+    entries = [
+        index for index in entries if index - 1 != main or not is_generic(chain[index].frame)
+    ]
     return list(dict.fromkeys([*first, *calls, *entries, *exits[-1:], *callers[:2], *exits[::-1]]))
 
 

@@ -70,11 +70,11 @@ def test_the_flamegraph_hides_the_standard_librarys_wrappers(stack: str, shown: 
             "main.reply encoding/json.Encode compress/gzip.Write compress/flate.NewWriter",
         ),
         (
-            "audit log::info log::sink fmt::format fmt::parse fmt::write",
-            "audit log::info fmt::format fmt::write",
+            "audit log::info log::sink fmt::format fmt::parse fmt::pad",
+            "audit log::info fmt::format fmt::pad",
         ),
-        ("load json::parse serde::visit json::key json::next", "load json::parse json::next"),
-        ("main json::parse json::key json::next", "main json::parse json::next"),
+        ("load json::parse serde::visit json::key json::skip", "load json::parse json::skip"),
+        ("main json::parse json::key json::skip", "main json::parse json::skip"),
     ],
 )
 def test_a_path_has_the_users_line_and_the_entry_of_each_library(stack: str, path: str) -> None:
@@ -158,14 +158,14 @@ def test_the_place_of_a_wait_follows_a_library_up_to_its_primitives_of_waiting()
 
 def test_the_row_of_a_wait_follows_a_library_up_to_its_primitives_of_waiting() -> None:
     [row] = rows_of(f"store {WRITE_STALL} {WAIT}", ThreadState.THREAD)
-    assert "store (shop.cpp:7)" in row and row.endswith("rocksdb::DB::DelayWrite (librocksdb)")
+    assert "store (shop.cpp:7)" in row and row.endswith("→ DB::DelayWrite (librocksdb)")
 
 
 def test_a_librarys_own_thread_waits_in_a_named_function() -> None:
     [row] = rows_of(
         f"start_thread rocksdb::Flush rocksdb::Limiter::Request {WAIT}", ThreadState.TIMER
     )
-    assert row.endswith("rocksdb::Limiter::Request (librocksdb)")
+    assert row.endswith("→ Limiter::Request (librocksdb)")
 
 
 def test_a_row_leaves_out_the_framework_above_the_users_functions() -> None:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.model.events import PipelineStats, StackIssue, StackIssueKind
+from kvtop.model.events import KernelState, PipelineStats, StackIssue, StackIssueKind
 from kvtop.model.profile.frames import javascript_frame, managed_frame
 from kvtop.model.profile.interpreters import interpreters_in
 from tests.diagnosis.scenario import IN_EPOLL, PID, SERVER, Scenario, cpu_bound, with_share
 from tests.diagnosis.served import serve
 from tests.diagnosis.stacks import NATIVE_READ, app
+from tests.factories.observed import InState
 
 SYSCALL = "do_syscall_64 [kernel.kallsyms]"
 JIT_CODE = "[unknown] /tmp/perf-7.map"
@@ -236,7 +237,7 @@ def test_an_unknown_library_below_an_interpreter_still_needs_symbols() -> None:
 
 
 def test_the_summary_of_a_healthy_server_names_the_language_of_its_unnamed_functions() -> None:
-    assert php_server(0.0, 0.3).summary.headline.endswith("PHP uses 100% of CPU time")
+    assert "PHP uses 100% of CPU time; kvtop cannot name" in php_server(0.0, 0.3).summary.headline
 
 
 def test_an_interpreter_whose_functions_have_names_is_not_said_to_lack_them() -> None:
@@ -268,3 +269,24 @@ def test_the_name_of_a_function_of_the_application_does_not_show_copying(functio
 def test_keys_that_expire_get_no_advice_because_their_number_is_unknown() -> None:
     finding = with_share(0.9, "activeExpireCycle redis-server").first
     assert finding.headline.endswith("expiring keys") and not finding.recommendation
+
+
+@pytest.mark.parametrize(("calls_per_request", "is_advised"), [(2, True), (0.25, False)])
+def test_only_clients_that_do_not_pipeline_are_advised_to(calls_per_request, is_advised) -> None:
+    finding = saturated_server(calls_per_request).first
+
+    assert finding.rule_id == "small-requests"
+    assert ("pipeline" in finding.recommendation) is is_advised
+
+
+@pytest.mark.parametrize("seconds", [0.03, 0.3])
+def test_the_kind_of_work_is_named_at_any_latency(seconds: float) -> None:
+    scenario = Scenario().process(
+        {KernelState.RUNNING: 6, KernelState.EVENTS: 14}, cpu=0.3, **SERVER
+    )
+    fault = "__memmove_avx_unaligned_erms libc.so.6", "asm_exc_page_fault [kernel.kallsyms]"
+    scenario.cpu_samples(3000, "main shop", "hash_join shop", *fault)
+
+    headline = serve(scenario, InState(KernelState.RUNNING, seconds)).headline
+
+    assert "hash_join" in headline and headline.endswith("; mostly page faults")
