@@ -93,7 +93,7 @@ def size_text(byte_count: float | None) -> str:
 
 def percent_text(share: float | None, places: int = 1) -> str:
     """Format a fraction as a percentage: 0.123 becomes 12.3%."""
-    return MISSING if share is None else f"{share:.{places}%}"
+    return MISSING if share is None else f"{share:z.{places}%}"
 
 
 def cores_text(cores: float | None) -> str:

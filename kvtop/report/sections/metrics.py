@@ -198,7 +198,7 @@ def _load(recorded: RecordedRun) -> list[Block]:
     ]
     latencies = [value for percentile in percentiles for value in percentile.values if value]
     log_scale = bool(latencies) and max(latencies) > _MAX_LINEAR_LATENCY_RANGE * min(latencies)
-    axis_label = "latency, log scale" if log_scale else "latency"
+    axis_label = "percentiles, log scale" if log_scale else "percentiles"
     if recorded.state.requests.are_seen_by_kernel:
         return [
             *_chart(recorded, "Throughput", "requests/s", number, [throughput]),
