@@ -26,6 +26,10 @@ from kvtop.model.state.run_state import RunState
 
 Labels = Collection[str] | None
 _MS_PER_SECOND = 1000
+_MAX_SHARE_BETWEEN_CPU_CLOCKS = 0.1
+"""The fraction by which the scheduler's CPU time may fall short of perf's task-clock."""
+_CORES_LOST_TO_TICKS = 0.005
+"""The CPU usage that /proc may miss in a few seconds, because it counts in ticks of 10 ms."""
 
 
 def estimate_mark(event: str) -> str:
@@ -50,6 +54,19 @@ def cpu_cores(
     if command and labels is None and start <= command.started_at and command.time <= end:
         return command.cores_used
     return _cores_by_proc(state, start, end, labels)
+
+
+def scale_to_task_clock(task_clock_cores: float, user_and_system_cores: float) -> float | None:
+    """Return the factor that makes user and system time add up to the task-clock.
+
+    The scheduler and perf start their clocks at different points of a context switch, so their
+    totals differ by microseconds per switch. The result is None if user and system time lack more
+    than that, which is the time of child processes that /proc was not read for.
+    """
+    missing = task_clock_cores - user_and_system_cores
+    if missing > max(_MAX_SHARE_BETWEEN_CPU_CLOCKS * task_clock_cores, _CORES_LOST_TO_TICKS):
+        return None
+    return task_clock_cores / user_and_system_cores if user_and_system_cores else 1.0
 
 
 def own_cpu_cores(
@@ -99,14 +116,13 @@ def fdatasync_rate(
     return combined_rate(state, chosen, start, end)
 
 
-def activity_rate(
+def activity_amounts(
     state: RunState,
     metric: Callable[[ProcessActivity], float | None],
     start: float,
-    end: float,
     labels: Labels = None,
-) -> float | None:
-    """Return the mean of a per-second metric over a time range, summed over processes.
+) -> dict[str, Cumulative]:
+    """Return each process's amounts of a per-second metric since ``start``, for `combined_rate`.
 
     ``metric`` extracts the rate from one reading of /proc.
     """
@@ -122,7 +138,7 @@ def activity_rate(
                     counter.add(
                         reading.time - reading.interval, reading.time, rate * reading.interval
                     )
-    return combined_rate(state, amounts, start, end)
+    return amounts
 
 
 def machine_rate(

@@ -22,6 +22,8 @@ from kvtop.widgets.toolkit.syntax import highlight_line
 
 _MAX_CALLERS_ABOVE_SOURCE = 2
 _MAX_OUTER_CALLERS = 2
+_MIN_SHARE_OF_CALLEE = 0.02
+"""Smaller callees are mostly interrupts that happened to hit the function."""
 
 
 class _Source:
@@ -130,7 +132,10 @@ class SourcePreview(Pane):
         if not function.callers and not self._callees:
             return self.message_lines("No source code and no callers are known")
         lines = [self.line_of(("The source code is not available", "dim"))]
+        least = _MIN_SHARE_OF_CALLEE * function.total
         for callee, weight in self._callees[: height // 3]:
+            if weight < least:
+                break
             share = f"{weight / function.total:>4.0%}"
             lines.append(self.line_of((share, "bold"), (" in ", "dim"), (callee.symbol, "")))
         callers = function.callers[: height // 3 or 1]

@@ -93,7 +93,7 @@ async def test_the_smallest_pane_shows_the_hardware_counters(tmp_path: Path) -> 
         await run.text()
         lines = widget_text(run.app.shown.dashboard.perf_stat).splitlines()[1:6]
 
-    names = [line.split()[1] for line in lines]
+    names = [line.strip("│").split()[0] for line in lines]
     assert names == ["cycles", "instructions", "IPC", "cache-miss", "branch-miss"]
 
 
@@ -123,6 +123,16 @@ async def test_a_mean_is_an_estimate_while_its_window_has_an_inexact_reading(
     state = state_with_targets("a")
     for second in range(1, seconds + 1):
         count(state, "a", "context-switches", 100, second, running=0.5 if second == 3 else 1.0)
+
+    assert await rates(state, tmp_path) == [f"context-switches {value}"]
+
+
+@pytest.mark.parametrize(("switches", "value"), [(2380, "≥2.3 k"), (23_800, "≥23 k")])
+async def test_the_mark_of_an_estimate_does_not_touch_a_long_name(
+    tmp_path: Path, switches: int, value: str
+) -> None:
+    state = state_with_targets("a")
+    count(state, "a", "context-switches", switches, running=0.5)
 
     assert await rates(state, tmp_path) == [f"context-switches {value}"]
 
@@ -214,6 +224,31 @@ async def test_spare_lines_have_a_large_graph_whose_scale_reaches_its_peak(tmp_p
         await pilot.pause()
 
         assert re.search(r"page-faults +100 .*\n.*page-faults ┈+ [345] k/s", widget_text(pane))
+
+
+@pytest.mark.parametrize(
+    ("task_clock", "user", "system"),
+    [(276, "184 ms", "92 ms"), (300, "200 ms", "100 ms"), (900, "≥192 ms", "≥96 ms")],
+    ids=["the scheduler counts more", "perf counts more", "children were not read"],
+)
+async def test_user_and_system_time_do_not_contradict_the_task_clock(
+    tmp_path: Path, task_clock: int, user: str, system: str
+) -> None:
+    state = state_with_targets("a")
+    count(state, "a", "task-clock", task_clock)
+    state.apply(process_activity(START + 1, 1.0, "a", 1, user_seconds=0.192, system_seconds=0.096))
+
+    assert (await rates(state, tmp_path))[1:3] == [f"user time {user}", f"system time {system}"]
+
+
+async def test_an_80_column_terminal_has_small_graphs(tmp_path: Path) -> None:
+    state = state_with_targets("a")
+    for second in range(1, 31):
+        count(state, "a", "context-switches", 3190, second)
+        serve(state, 100, second)
+    run = Run(tmp_path, state=state)
+    async with run.app.run_test(size=(80, 24)) as run.pilot:
+        assert re.search(rf"context-switches 3.19 k +32 +{CURVE}{{4}}", await run.text())
 
 
 async def test_a_finished_command_has_totals(tmp_path: Path) -> None:

@@ -182,3 +182,10 @@ async def test_a_filter_finds_a_function_beyond_the_last_row(
         pane.set_filter(re.compile("parse"))
 
         assert names_in(pane) == ["parse"]
+
+
+async def test_a_long_main_call_is_shortened_rather_than_left_out(tmp_path: Path) -> None:
+    call = stdlib("SequenceMatcher.ratio", "difflib.py")
+    scenario = cpu_bound().cpu_samples(100, app("closest_title"), call)
+    async with shown(scenario, tmp_path, width=38) as pane:
+        assert "closest_title → ratio" in widget_text(pane)

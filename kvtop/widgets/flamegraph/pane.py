@@ -14,10 +14,25 @@ from kvtop.widgets.toolkit.border import Label, key_label, text_label
 from kvtop.widgets.tracks import is_live
 
 _LABEL_MARGIN_CELLS = 4
+_MIN_WIDTH_FOR_LEGEND = 76
+_LEGEND = (
+    *(("  █", "app"), (" application", "dim")),
+    *(("  █", "native"), (" library", "dim")),
+    *(("  █", "kernel"), (" kernel", "dim")),
+)
 
 
 class FlamegraphPane(LiveFlamegraph):
     """The live flamegraph, with the dashboard's key hints in its border."""
+
+    @override
+    def title_label(self) -> Label:
+        """Return the title, and the meaning of the colors unless the footer has a legend."""
+        title = super().title_label()
+        has_room = self.size.width >= _MIN_WIDTH_FOR_LEGEND
+        if self.footer_height or self.palette.mono or not has_room:
+            return title
+        return title._replace(spans=(*title.spans, *_LEGEND))
 
     @override
     def status_labels(self) -> Sequence[Label]:

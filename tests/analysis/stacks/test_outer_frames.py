@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.analysis.stacks.outer_frames import OuterFunctions, with_kernel_as_one_frame
+from kvtop.analysis.stacks.outer_frames import (
+    OuterFunctions,
+    with_kernel_as_one_frame,
+    without_script_start,
+)
 from kvtop.model.profile.stacks import StackTable
 from tests.diagnosis.stacks import app, package
 from tests.factories.stacks import STACKS, Stacks, stack, stack_counts, symbols_of
@@ -45,6 +50,16 @@ def test_a_function_with_work_of_its_own_stays() -> None:
     profile = {"serve": 15, "serve parse token": 85}
 
     assert shortened(profile) == profile
+
+
+def test_the_wrappers_below_a_busy_event_loop_go() -> None:
+    profile = {"loop": 20, "loop proxy route serve parse": 40, "loop proxy route serve render": 40}
+
+    assert shortened(profile, rows=3) == {
+        "loop": 20,
+        "loop serve parse": 40,
+        "loop serve render": 40,
+    }
 
 
 def test_a_frame_does_not_come_back_for_a_slight_change() -> None:
@@ -159,3 +174,28 @@ def test_the_kernel_becomes_one_frame_and_keeps_its_hot_functions() -> None:
         "send [kernel] spin": 3,
         "parse": 2,
     }
+
+
+@pytest.mark.parametrize(
+    ("profile", "shown"),
+    [
+        ({"<module> main parse": 5, "<module> main render": 5}, {"parse", "render"}),
+        ({"<module> main": 5, "<module> main parse": 5}, {"main", "main parse"}),
+        ({"<module>": 5, "<module> main parse": 5}, {"<module>", "<module> main parse"}),
+        ({"<module> parse": 5}, {"<module> parse"}),
+        ({"main parse": 5}, {"main parse"}),
+    ],
+)
+def test_a_snapshot_has_no_rows_for_a_script_that_only_calls_main(
+    profile: dict[str, int], shown: set[str]
+) -> None:
+    table = StackTable()
+    counts = {
+        table.stack_id([table.intern(app(name)) for name in names.split()]): weight
+        for names, weight in profile.items()
+    }
+
+    inner = without_script_start(table, {"": counts})[""]
+
+    assert {" ".join(symbols_of(table, stack)) for stack in inner} == shown
+    assert sum(inner.values()) == sum(counts.values())

@@ -51,6 +51,15 @@ def test_a_name_beside_a_box_never_covers_the_next_box() -> None:
     assert row((0, 3), (8, 12)).text == "  ▊        ▊"
 
 
+def test_a_name_stands_to_the_left_if_only_that_side_has_room() -> None:
+    assert row((9, 12)).text == "    name0  ▊"
+
+
+def test_two_names_in_one_gap_stay_apart() -> None:
+    assert row((0, 2), (14, 16), width=16).text == " ▊name0  name1 ▊"
+    assert row((0, 2), (12, 14), width=14).text == " ▊name0      ▊"
+
+
 def test_neighbors_of_the_same_color_are_separated_by_the_background() -> None:
     edges = [segment.style for segment in row((0, 5), (5, 12)) if segment.text == RIGHT_EDGE]
 
