@@ -7,6 +7,8 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
+from msgspec.structs import replace
+
 from kvtop.collectors.proc.holders import HolderSearch
 from kvtop.collectors.proc.process import ProcessMonitor
 from kvtop.collectors.proc.sockets import Sockets
@@ -19,6 +21,7 @@ from kvtop.commands.dump.reader_client import ReaderClient
 from kvtop.commands.dump.threads import ProcessThreads
 from kvtop.linux.procfs import MAX_DESCRIPTORS, descriptors, live_task, proc_link, read_stat
 from kvtop.model.events import ALL_EXITED, Target
+from kvtop.model.profile.application import with_application
 from kvtop.model.profile.code_origin import CodeOrigin, code_origin
 from kvtop.model.profile.frames import Frame
 from kvtop.model.runtimes import PYTHON, Runtime
@@ -73,6 +76,8 @@ def take_thread_dump(
     ]
     deadline = time.monotonic() + _MAX_SECONDS_PER_STEP
     notes += _name_stacks(processes, deadline)
+    commands = {target.pid: target.command for target in targets}
+    seen = [_with_application(process, commands[process.activity.pid]) for process in seen]
     lines = _read_source_lines(seen, deadline)
     if is_late or time.monotonic() > deadline:
         notes.append(_OUT_OF_TIME)
@@ -158,6 +163,14 @@ def _name_stacks(processes: Sequence[ProcessThreads], deadline: float) -> list[s
             frames = (_runtime_frame(thread.pid, runtime, at) for at in thread.runtime_stack)
             thread.seen.stack = tuple(frames)
     return names.notes
+
+
+def _with_application(process: SeenProcess, command: str) -> SeenProcess:
+    """Mark the frames of the packages that are the application, as a run's stack table does."""
+    stacks = [*(thread.stack for thread in process.threads), *process.tasks]
+    marked = iter(with_application(command, stacks))
+    threads = [replace(thread, stack=next(marked)) for thread in process.threads]
+    return replace(process, threads=threads, tasks=list(marked))
 
 
 def _runtime_frame(pid: int, runtime: Runtime, location: Location) -> Frame:

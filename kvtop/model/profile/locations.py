@@ -13,7 +13,6 @@ from __future__ import annotations
 import re
 from functools import lru_cache
 
-from kvtop.model.profile.code_origin import RAFT_STORE_DIRECTORY
 from kvtop.model.profile.frames import short_file_name
 from kvtop.model.profile.languages import NO_LANGUAGE, language_of_file
 from kvtop.model.profile.source_paths import path_in_library
@@ -28,15 +27,16 @@ its length."""
 
 
 @lru_cache(maxsize=4096)
-def short_path(file: str) -> str:
+def short_path(file: str, is_launched: bool = False) -> str:
     """Return a source file's path, shortened for display.
 
-    A deeply nested file of a library is shown as ``package/…/file``.
+    A deeply nested file of a library is shown as ``package/…/file``. ``is_launched`` is the
+    `Frame.is_launched` of a function in the file.
     """
     base_name = short_file_name(file)
     in_library = _VERSION.sub("", _path_from_package(file[-_MAX_PATH_LENGTH:]))
     parts = _PACKAGE_AND_REST.fullmatch(in_library)
-    if parts is None:
+    if parts is None or is_launched:
         return base_name
     return in_library if parts["rest"].count("/") <= 1 else f"{parts['package']}/…/{base_name}"
 
@@ -46,4 +46,4 @@ def _path_from_package(file: str) -> str:
     if language is NO_LANGUAGE:
         return path_in_library(file)
     root = re.match(language.library_root, file)
-    return "" if root is None or RAFT_STORE_DIRECTORY in file else file[root.end() :]
+    return "" if root is None else file[root.end() :]

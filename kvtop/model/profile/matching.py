@@ -55,6 +55,7 @@ def match_stacks(
 def move_stacks(source: StackTable, table: StackTable, stacks: Iterable[int]) -> dict[int, int]:
     """Copy stacks from ``source`` into ``table``. Return the new ID for each old one."""
     table.object_aliases |= source.object_aliases
+    table.set_application(table.application | source.application)
     frames_by_stack = {stack: source.frames(stack) for stack in set(stacks)}
     frame_ids = {
         frame: table.intern(source.frame(frame))

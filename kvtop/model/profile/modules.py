@@ -1,4 +1,4 @@
-"""Derives the names of modules and installed packages from the paths of their source files."""
+"""Derives the names of modules and libraries from the paths of their source files."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ import re
 from kvtop.model.profile.code_origin import is_package_code
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.labels import strip_arguments
-from kvtop.model.profile.languages import language_of
 from kvtop.model.profile.languages.go import GO
+from kvtop.model.profile.packages import installed_package
 from kvtop.model.profile.source_paths import library_of
 
 _PYTHON_ROOT = re.compile(r".*/(?:(?:site|dist)-packages|python3[\d.]*)/")
@@ -32,15 +32,6 @@ def compiled_library(frame: Frame) -> str:
     if package := go_package(frame):
         return "" if _GO_PLUMBING.fullmatch(package) else package
     return library_of(frame.file) if not frame.language and is_package_code(frame) else ""
-
-
-def installed_package(frame: Frame) -> str:
-    """Return the package that a frame's file belongs to, or "" if there is none."""
-    if not frame.language:
-        return library_of(frame.file)
-    language = language_of(frame)
-    match = re.match(language.package_name, frame.file)
-    return match[1] if match and frame in language.packages else ""
 
 
 def module_name(frame: Frame) -> str:

@@ -37,8 +37,8 @@ from kvtop.report.once.model import (
 )
 from kvtop.report.tables.functions import (
     ReportedFunction,
+    function_cell,
     independent_share,
-    location_cell,
     reported_function,
 )
 from kvtop.report.tables.route_table import RequestSummary, summarize_requests
@@ -95,7 +95,7 @@ def _source_line(state: RunState, diagnosis: Diagnosis) -> str:
     function = diagnosis.shown[0].function if diagnosis.account else None
     if function is None or not (code := state.sources.line(function.file, function.line)):
         return ""
-    place = location_cell(function.file, function.line)
+    place = function_cell(function)
     return f"{place}   {safe_text(code.strip(), _MAX_SOURCE_LENGTH)}"
 
 

@@ -9,6 +9,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from kvtop.analysis.functions.app_frames import AppFunction
+from kvtop.model.profile.categories import Category, category
 from kvtop.model.profile.frames import FrameKind
 from kvtop.model.profile.labels import object_name
 from kvtop.model.profile.languages.javascript import V8_BUILTINS_FILE
@@ -45,6 +46,7 @@ class ReportedFunction(Struct, frozen=True):
     samples: int
     self_percent: float
     total_percent: float
+    is_application: bool = False
 
 
 def reported_function(table: StackTable, function: AppFunction) -> ReportedFunction:
@@ -61,6 +63,7 @@ def reported_function(table: StackTable, function: AppFunction) -> ReportedFunct
         samples=function.samples,
         self_percent=100 * function.self_share,
         total_percent=100 * function.total_share,
+        is_application=category(frame) is Category.APPLICATION,
     )
 
 
@@ -119,7 +122,9 @@ def function_table(
                 f"{function.total_percent:.{places}f}%",
                 weight_text(function.samples),
                 function.symbol,
-                location_cell(function.file, function.line, function.object),
+                location_cell(
+                    function.file, function.line, function.object, function.is_application
+                ),
             ]
         )
     of_self, of_total, of_weight, of_name = headings
@@ -132,11 +137,16 @@ def _sampling_error(percent: float, observations: float) -> float:
     return _Z_95 * sqrt(percent * max(0.0, 100 - percent) / observations)
 
 
-def location_cell(file: str, line: int, object_file: str = "") -> str:
+def function_cell(function: AppFunction) -> str:
+    """Return the `location_cell` of a function, or "" if it has no source file."""
+    return location_cell(function.file, function.line, "", function.frame.is_launched)
+
+
+def location_cell(file: str, line: int, object_file: str = "", is_launched: bool = False) -> str:
     """Return ``books.py:9``, or without a source file the library, such as ``libc``."""
     if file == V8_BUILTINS_FILE:
         return ""
     if not file:
         return safe_text(object_name(object_file).strip("[]"), _MAX_FILE_NAME_LENGTH)
-    name = safe_text(short_path(file), _MAX_FILE_NAME_LENGTH)
+    name = safe_text(short_path(file, is_launched), _MAX_FILE_NAME_LENGTH)
     return f"{name}:{line}" if line else name

@@ -23,7 +23,6 @@ FILES = {
     "app": "/srv/app.py",
     "asyncio": "/usr/lib/python3.13/asyncio/base_events.py",
     "json": "/usr/lib/python3.13/json/encoder.py",
-    "store": "/venv/lib/python3.13/site-packages/kvtop/workload/raft/core.py",
 }
 EVAL = "cpython:_PyEval_EvalFrameDefault"
 SYSCALL = "k:entry_SYSCALL_64_after_hwframe k:do_syscall_64"
@@ -113,7 +112,6 @@ def test_no_weight_is_lost(stacks: Stacks) -> None:
         ("app:handle", Category.APPLICATION),
         ("redis:dictFind", Category.APPLICATION),
         ("redis:aeMain", Category.APPLICATION),
-        ("store:Raft.step", Category.APPLICATION),
         ("json:encode", Category.LIBRARY),
         ("c:start_thread", Category.LIBRARY),
         ("cpython:list_sort", Category.LIBRARY),

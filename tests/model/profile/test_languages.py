@@ -19,7 +19,7 @@ from kvtop.model.profile.frames import (
     make_frame,
     managed_frame,
 )
-from kvtop.model.profile.modules import installed_package
+from kvtop.model.profile.packages import installed_package
 from kvtop.model.profile.stacks import StackTable
 
 GEMS = "/var/lib/gems/3.1.0/gems"

@@ -51,7 +51,6 @@ def test_a_library_has_its_package(file: str, shown: str) -> None:
     "file",
     [
         "/srv/shop/views/orders.py",
-        f"{PACKAGES}/kvtop/workload/raft/core.py",
         "/srv/shop/lib/cart.js",
         "/srv/shop/app/models/query.rb",
         "/home/ann/go/src/shop/cart/cart.go",
@@ -80,3 +79,7 @@ def test_a_narrow_column_keeps_the_file_and_line(width: int, shown: str) -> None
     ((text, _),) = draw(width)
 
     assert text.rstrip() == shown
+
+
+def test_a_file_of_the_package_that_was_launched_has_only_its_name() -> None:
+    assert short_path(f"{PACKAGES}/datasette/views/table.py", is_launched=True) == "table.py"

@@ -56,6 +56,8 @@ GO = Language(
     symbols=_RUNTIME | _MODULES | functions(r"[a-z\d][\w.%-]*(/[\w.%~-]+)*\.[A-Za-z(].*"),
     library=_STANDARD_LIBRARY | _MODULES | CGO_STUBS,
     packages=_MODULES | CGO_STUBS,
+    package_name=r".*/pkg/mod/([^@]+)@",
+    main_functions=functions(r"main\..*"),
     library_root=rf"(?={_LIBRARY_FILE})(?:.*?/)??(?={_LAST_DIRECTORY_AND_FILE})",
     runtime=_RUNTIME,
     startup=functions(r"runtime\.(goexit|main|mstart[01]?)(\.abi0)?"),

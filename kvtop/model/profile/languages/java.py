@@ -80,6 +80,9 @@ JAVA = Language(
     packages=_PACKAGES,
     package_name=rf"(?!java/){_ORGANIZATION}(\w+)/",
     library_root=rf"(?=(?:{_STANDARD}|{_FRAMEWORKS})/){_ORGANIZATION}",
+    hosts="catalina|tomcat|jetty|springframework|quarkus|micronaut|vertx|jboss|wildfly|glassfish"
+    "|junit|maven|codehaus|spark|flink|hadoop",
+    main_functions=functions(r"[\w$]+\.main"),
     startup=_CALL_ADAPTERS,
     call_adapters=_CALL_ADAPTERS,
     thread_starts=functions(in_file=r"^java/.*/Thread\.java$"),

@@ -48,8 +48,12 @@ JAVASCRIPT = Language(
     symbols=_ANONYMOUS,
     library=_PACKAGES | functions(in_file="^node:|^<"),
     packages=_PACKAGES,
-    package_name=r"(?:.*/)?node_modules/((?:@[^/]+/)?[^/]+)",
+    package_name=r"(?:(?:.*/)?node_modules|(?:file://)?/usr/(?:share|lib)/nodejs)/"
+    r"((?:@[^/]+/)?[^/]+)",
     library_root=r"(?:.*/)?node_modules/|(?:file://)?/usr/(?:share|lib)/nodejs/|(?=node:)",
+    hosts=r"jest(-.*)?|mocha|vitest|ava|tap|ts-node|tsx|pm2|next|nuxt|fastify-cli|@babel/node",
+    main_loaders=functions("executeUserEntryPoint", "^node:internal/modules/"),
+    imports=functions(r"(Module\.)?require", "^node:internal/modules/"),
     # The timers, the tick queue and the module loader.
     startup=functions(in_file="^node:internal/(timers|process/|m)"),
     anonymous=_ANONYMOUS,

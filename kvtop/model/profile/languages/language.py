@@ -264,6 +264,19 @@ class Language(Struct, frozen=True, eq=False):
     """A regex that captures the module name in a library's path. The module name is shown as a
     prefix of the library's function names.
     """
+    hosts: str = NEVER
+    """A regex for the names of the common packages that only run the user's code: servers, job
+    queues and test runners."""
+    launchers: Functions = NOTHING
+    """The top level of the scripts that a package manager generates to start a package."""
+    argument_parsers: str = NEVER
+    """A regex for the names of the packages through which a launcher calls the one it starts."""
+    main_loaders: Functions = NOTHING
+    """The runtime's functions that run the main module."""
+    main_functions: Functions = NOTHING
+    """Functions that only the package that was launched has."""
+    imports: Functions = NOTHING
+    """Functions that are on the stack while a module is being imported."""
     runtime: Functions = NOTHING
     startup: Functions = NOTHING
     """Functions that only start a program or thread, or drive an event loop. Flamegraphs can hide

@@ -45,8 +45,10 @@ PHP = Language(
     source_files=r"\.(php|phtml)$",
     library=_PACKAGES | functions(in_file=NO_FILE),
     packages=_PACKAGES,
-    package_name=r"(?:.*/)?vendor/([^/]+/[^/]+)/",
+    package_name=r"(?:(?:.*/)?vendor|/usr/(?:share|local/lib)/(?:php|pear))/"
+    r"((?<=vendor/)[^/]+/[^/]+|(?<!vendor/)[^/]+)/",
     library_root=r"(?:.*/)?vendor/|/usr/(?:share|local/lib)/(?:php|pear)/",
+    hosts=r"(?i)(phpunit/)?phpunit|pestphp/pest|behat/behat|codeception/codeception",
     entry_points=functions(r"[<{](main|script|include|require)[>}]"),
     anonymous=functions(r"(.*(::|\\))?\{closure.*"),
     event_loops=functions(

@@ -34,6 +34,7 @@ IMPORT_MACHINERY = functions(in_file="^<frozen importlib")
 
 _PACKAGES = r"/(site|dist)-packages/"
 _LIBRARY = rf"{_PACKAGES}|/lib(64)?/python3?[\d.]*/|python\d+\.zip/|^<(?!stdin|console|\w+-input)"
+_LAUNCHERS = functions("<module>", r"/bin/[^/.]+$")
 _STARTUP = (
     # Only the standard library's asyncio: packages have such directories too (redis/asyncio/).
     r"^(?!.*-packages/).*\basyncio/\w+\.py$|(^|/)(selectors\.py|threading\.py"
@@ -77,7 +78,14 @@ PYTHON = Language(
     package_name=r".*/(?:site|dist)-packages/([^/.]+)",
     library_root=r".*/(?:(?:site|dist)-packages|lib(?:64)?/python3[\d.]*t?)/",
     qualifier=r"/(?:(?:site|dist)-packages|python3[\d.]*)/(?!(?:site|dist)-packages)([^/.]+)",
-    runtime=functions("<module>", r"/bin/[^/.]+$"),  # A launcher that pip generates.
+    hosts=r"gunicorn|uvicorn|hypercorn|daphne|granian|waitress|flask|django|fastapi(_cli)?|celery"
+    r"|rq|huey|dramatiq|arq|_?pytest|nose2?|coverage|debugpy|IPython|ipykernel\w*"
+    r"|streamlit|locust|scrapy|ddtrace|newrelic|opentelemetry",
+    launchers=_LAUNCHERS,
+    argument_parsers="click|typer|rich(_click)?|cloup|cleo|fire|cyclopts|absl",
+    main_loaders=functions("_run_code", r"^<frozen runpy>|/runpy\.py$"),
+    imports=IMPORT_MACHINERY,
+    runtime=_LAUNCHERS,
     startup=functions(in_file=_STARTUP),
     entry_points=functions(r"(.*\.)?<(module|locals)>"),
     anonymous=functions(r"(.*\.)?<(lambda\d*|genexpr|listcomp|setcomp|dictcomp)>( \[.*\])?"),

@@ -26,6 +26,8 @@ _GENERATED = functions(in_file=r"^\(eval\)$")
 file is just ``(eval)``.
 """
 _GEMS = functions(in_file=r"/gems/[^/]+-[\da-f][^/]*/|/(vendor|site)_ruby/")
+_TOP_LEVEL = r"<main>|<top \(required\)>"
+_LAUNCHERS = functions(_TOP_LEVEL, r"/bin/[^/.]+$")
 _STANDARD_LIBRARY = functions(in_file=r"/lib(64)?/([\w-]+/)?ruby/\d|^/usr/share/ruby/")
 
 
@@ -54,8 +56,13 @@ RUBY = Language(
     # The rest of the path is what a program passes to require.
     library_root=r".*/(?:gems/[^/]+-[\da-f][^/]*/lib|gems(?=/[^/]+-[\da-f])"
     r"|(?:vendor|site)_ruby(?:/\d[\d.]*)?|ruby/\d[\d.]*)/",
-    # The launchers that RubyGems and Bundler generate.
-    runtime=functions(r"<main>|<top \(required\)>", r"/bin/[^/.]+$"),
+    hosts=r"puma|unicorn|thin|falcon|passenger|rack(up)?|rail(s|ties)|sidekiq|resque|good_job|rake"
+    r"|rspec(-core)?|minitest|bundler|irb",
+    launchers=_LAUNCHERS,
+    argument_parsers="thor|gli|mercenary",
+    main_functions=functions(_TOP_LEVEL, r"/(bin|exe)/[^/.]+$"),
+    imports=functions(r"(Kernel[#.])?require(_relative)?"),
+    runtime=_LAUNCHERS,
     entry_points=functions(r"<(main|top \(required\)|(class|module):.*)>"),
     anonymous=functions(r"block (\(\d+ levels\) )?in <.*>"),
     event_loops=functions(r"(.*[#.])?run(_once!?)?", r"/(async/scheduler|eventmachine)\.rb$"),
