@@ -15,6 +15,7 @@ from kvtop.app.screens.flamegraph_base import GraphScreen
 from kvtop.formats.model import RecordedProfile
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.model import Profile, Split
+from kvtop.model.profile.modules import display_name
 from kvtop.model.profile.ring import SampleRing
 from kvtop.model.profile.scope import Scope
 from kvtop.model.profile.stacks import merge_counts
@@ -123,10 +124,10 @@ class ViewApp(ScreenApp):
         title = "Callers" if self.scope.all_frames else _CALLERS_WITHOUT_RUNTIME
         lines = [f"total {total}, self {self_weight}", "", title]
         for caller in function.callers:
-            weight, symbol = amount(caller.weight, unit), caller.frame.symbol
-            path = "".join(f" ← {outer.symbol}" for outer in caller.callers)
+            weight, symbol = amount(caller.weight, unit), display_name(caller.frame)
+            path = "".join(f" ← {display_name(outer)}" for outer in caller.callers)
             lines.append(f"{weight:>16}  {symbol}  {location(self, caller.frame)}{path}")
-        self.push_screen(TextScreen("\n".join(lines), frame.symbol))
+        self.push_screen(TextScreen("\n".join(lines), display_name(frame)))
 
     @work(exclusive=True)
     async def action_save(self) -> None:

@@ -26,6 +26,7 @@ from kvtop.model.profile.code_origin import (
 )
 from kvtop.model.profile.frames import TRUNCATED_FRAME, FrameKind
 from kvtop.model.profile.labels import shorten, strip_arguments
+from kvtop.model.profile.modules import display_name
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.state.run_state import RunState
 from kvtop.model.thread_dump import ThreadDump
@@ -205,7 +206,7 @@ class Dump:
         for function in shown:
             source = function is quoted and self._source_line(function.file, function.line)
             place = function.location or function.frame.object
-            name = shorten(strip_arguments(function.symbol), _MAX_CELL_LENGTH)
+            name = shorten(strip_arguments(display_name(function.frame)), _MAX_CELL_LENGTH)
             rows.append((name, place, (source or "").strip()))
         if len(rows) > _MAX_ROWS_OF_STACK:
             half = _MAX_ROWS_OF_STACK // 2

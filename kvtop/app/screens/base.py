@@ -17,6 +17,7 @@ from typing_extensions import override
 from kvtop.model.profile.code_origin import MAX_NAME_LENGTH
 from kvtop.model.profile.labels import shorten
 from kvtop.model.profile.languages.javascript import V8_BUILTINS_FILE
+from kvtop.model.profile.modules import display_name
 from kvtop.model.state.run_state import RunState
 from kvtop.util.sanitize import safe_text
 from kvtop.util.scheduler import BOOSTED_SHARE, Job
@@ -163,7 +164,7 @@ class ProfileScreen(SurvivesErrors, DismissesOnce, HasKeys, Screen[None]):
         if frame is None:
             self.notify("Select a function first, for example in perf top.", timeout=3)
         elif not frame.file or frame.file == V8_BUILTINS_FILE:
-            name = shorten(safe_text(frame.symbol), MAX_NAME_LENGTH)
+            name = shorten(safe_text(display_name(frame)), MAX_NAME_LENGTH)
             self.notify(f"{name} has no source location.", timeout=3, markup=False)
         else:
             # The target chooses the path, and the user may paste it into a root shell.

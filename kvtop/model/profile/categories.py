@@ -4,9 +4,15 @@ from __future__ import annotations
 
 from enum import IntEnum
 from functools import lru_cache
+from zlib import crc32
 
 from kvtop.model.profile.code_origin import CodeOrigin, code_origin, is_application_event_loop
 from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.labels import object_name
+from kvtop.model.profile.packages import installed_package
+
+SHADES = 12
+"""The number of shades of each category's color."""
 
 
 class Category(IntEnum):
@@ -41,3 +47,20 @@ def category(frame: Frame) -> Category:
     if code_origin(frame) >= CodeOrigin.ENTRY_POINT or is_application_event_loop(frame):
         return Category.APPLICATION
     return Category.LIBRARY
+
+
+@lru_cache(maxsize=16384)
+def shade_of(frame: Frame) -> int:
+    """Return the index of a frame's shade within its category, which is the same in every run.
+
+    The functions of a library share a shade. The middle one is kept for the standard library of the
+    program's language. Other functions get their shades by name, so that neighbors differ.
+    """
+    if category(frame) is not Category.LIBRARY:
+        return _hash(frame.symbol) % SHADES
+    library = installed_package(frame) or (object_name(frame.object) if frame.is_compiled else "")
+    return (SHADES // 2 + (1 + _hash(library) % (SHADES - 1) if library else 0)) % SHADES
+
+
+def _hash(name: str) -> int:
+    return crc32(name.encode("utf-8", "replace"))

@@ -27,10 +27,10 @@ _TOKEN = re.compile(
 )
 # Prefixes added by the kernel, glibc and Cython, and leading underscores.
 _PREFIX = re.compile(r"^(__(x64|ia32|arm64)_(?=sys_)|__GI_+|__Pyx_(?=Py)|_+(?!.*__$))")
-# `{closure#0}`, Go's `func1`, `abi0` and `v3`, or `run` mean nothing without the name before them.
+# `{closure#0}`, Go's `func1`, `abi0` and `v3`, `run` and `py` mean nothing without what precedes.
 _ANONYMOUS_PART = re.compile(
     r"[<.:]|\{(?!\w+:\d)|(func|abi|v)?\d+(\W|$)"
-    r"|(run|call|apply|(_M_)?invoke|execute|poll|operator\(\))$"
+    r"|(run|call|apply|(_M_)?invoke|execute|poll|py|operator\(\))$"
 )
 _RUST_IMPL = re.compile(r"(?<![\w:])[\w:]*<impl (?:[\w:]+ for )?([^<> ]+)>")
 _RUST_TYPE = re.compile(r"^<&?(?:mut )?([\w:]+)(?: as [^<>]+)?>(?=::)")

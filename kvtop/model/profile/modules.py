@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from kvtop.model.profile.code_origin import is_package_code
-from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.frames import Frame, short_file_name
 from kvtop.model.profile.labels import strip_arguments
 from kvtop.model.profile.languages.go import GO
 from kvtop.model.profile.packages import installed_package
@@ -32,6 +32,18 @@ def compiled_library(frame: Frame) -> str:
     if package := go_package(frame):
         return "" if _GO_PLUMBING.fullmatch(package) else package
     return library_of(frame.file) if not frame.language and is_package_code(frame) else ""
+
+
+def display_name(frame: Frame) -> str:
+    """Return the name under which a function is shown.
+
+    The top level of a Python module is named after the module: ``flask.app`` if the module is
+    installed, and otherwise by its file, ``report.py``.
+    """
+    if frame.symbol != "<module>" or not frame.file:
+        return frame.symbol
+    is_installed = frame.file.endswith(".py") and _PYTHON_ROOT.match(frame.file)
+    return module_name(frame) if is_installed else short_file_name(frame.file)
 
 
 def module_name(frame: Frame) -> str:

@@ -10,11 +10,12 @@ from msgspec.structs import replace
 
 from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.model.profile.categories import Category, category
-from kvtop.model.profile.frames import FrameKind
+from kvtop.model.profile.frames import FrameKind, managed_frame
 from kvtop.model.profile.labels import object_name
 from kvtop.model.profile.languages.javascript import V8_BUILTINS_FILE
 from kvtop.model.profile.locations import short_path
 from kvtop.model.profile.model import Profile
+from kvtop.model.profile.modules import display_name
 from kvtop.model.profile.stacks import StackTable
 from kvtop.report.blocks import Table, code_columns, number_columns
 from kvtop.util.formatting import integer_text
@@ -121,7 +122,7 @@ def function_table(
                 *error,
                 f"{function.total_percent:.{places}f}%",
                 weight_text(function.samples),
-                function.symbol,
+                _row_name(function),
                 location_cell(
                     function.file, function.line, function.object, function.is_application
                 ),
@@ -135,6 +136,10 @@ def function_table(
 def _sampling_error(percent: float, observations: float) -> float:
     """Return the half-width of a 95% confidence interval, in percentage points."""
     return _Z_95 * sqrt(percent * max(0.0, 100 - percent) / observations)
+
+
+def _row_name(function: ReportedFunction) -> str:
+    return display_name(managed_frame(function.symbol, function.file))
 
 
 def function_cell(function: AppFunction) -> str:

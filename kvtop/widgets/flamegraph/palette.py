@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from enum import Enum, auto
-from zlib import crc32
 
 from msgspec import Struct
 from rich.color import Color as RichColor
 from rich.style import Style
 from textual.color import WHITE, Color
 
-from kvtop.model.profile.categories import Category, category
+from kvtop.model.profile.categories import SHADES, Category, category, shade_of
 from kvtop.model.profile.frames import Frame
 from kvtop.widgets.toolkit.contrast import black_or_white
 
@@ -32,6 +31,12 @@ _SHADES = (
     (4, 0.95, 0.04),
     (-5, 1.0, 0.03),
     (1, 0.85, -0.04),
+)
+# A shade stands for a library, so these must be easy to tell apart: four hues in three tones.
+_LIBRARY_SHADES = tuple(
+    (degrees, saturation_factor, lightness)
+    for saturation_factor, lightness in ((1.0, 0.0), (1.0, 0.14), (0.5, -0.04))
+    for degrees in (0, -36, 18, -18)
 )
 # Without color, the text style tells the categories apart.
 _MONO_STYLES = {
@@ -84,7 +89,8 @@ class Palette:
         frame_category = category(frame)
         if frame_category is Category.GROUP:
             return self.category_style(frame_category, 0, emphasis)
-        shade = crc32(frame.symbol.encode("utf-8", "replace")) % len(_SHADES)
+        # The middle shade is the theme's own color, which the legend shows.
+        shade = (shade_of(frame) - SHADES // 2) % SHADES
         return self.category_style(frame_category, shade, emphasis)
 
     def category_style(
@@ -116,7 +122,8 @@ class Palette:
             return FrameStyle(style + Style(underline=is_on_stack), fill)
         if is_on_stack and self._background.brightness > color.brightness:
             return filled(_deepened(color))
-        return self._emphasized(_shaded(color, shade), emphasis)
+        shades = _LIBRARY_SHADES if frame_category is Category.LIBRARY else _SHADES
+        return self._emphasized(_shaded(color, *shades[shade % len(shades)]), emphasis)
 
     def _emphasized(self, color: Color, emphasis: Emphasis) -> FrameStyle:
         if emphasis is Emphasis.FADED:
@@ -134,9 +141,8 @@ def filled(color: Color) -> FrameStyle:
     return FrameStyle(Style(color=black_or_white(color).rich_color, bgcolor=fill), fill)
 
 
-def _shaded(base: Color, shade: int) -> Color:
+def _shaded(base: Color, degrees: int, saturation_factor: float, lightness_shift: float) -> Color:
     hue, saturation, lightness = base.hsl
-    degrees, saturation_factor, lightness_shift = _SHADES[shade]
     if lightness < _MIN_LIGHTNESS_TO_DARKEN:
         lightness_shift = max(lightness_shift, -lightness_shift / 2)
     return Color.from_hsl(

@@ -13,6 +13,7 @@ from typing_extensions import override
 from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.hotspots import Hotspot
+from kvtop.model.profile.modules import display_name
 from kvtop.util.formatting import plural
 from kvtop.widgets.interfaces import Viewer
 from kvtop.widgets.keys import Key
@@ -55,14 +56,14 @@ class FunctionTable(LiveTable[Hotspot]):
 
     @override
     def filter_text(self, item: Hotspot) -> str:
-        return item.frame.symbol
+        return display_name(item.frame)
 
     @override
     def sort_value(self, item: Hotspot, key: str) -> float | str | None:
         if key == "total":
             return item.total
         if key == "function":
-            return item.frame.symbol
+            return display_name(item.frame)
         if key == "location":
             return item.frame.object
         return item.self_weight

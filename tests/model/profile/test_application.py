@@ -102,9 +102,7 @@ def test_the_package_that_the_command_names_is_the_application(command):
         ([NODE_LOADER, npm("compile", "typescript/lib/tsc.js"), npm("x", "a/b.js")], {"compile"}),
         (
             [
-                managed_frame(
-                    "<main>", "/lib/gems/jekyll-4.3.1/exe/jekyll", 0, "ruby"
-                ),
+                managed_frame("<main>", "/lib/gems/jekyll-4.3.1/exe/jekyll", 0, "ruby"),
                 managed_frame("parse", "/var/lib/gems/3.1.0/gems/liquid-4.0.4/lib/liquid.rb"),
             ],
             {"<main>"},
