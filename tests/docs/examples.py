@@ -107,8 +107,8 @@ HELP_EXAMPLES = {
     "kvtop stat -p 4211 -- sleep 30": Expected(_COUNTERS),
     "kvtop top": _MACHINE_DASHBOARD,
     "kvtop top -p 4211": _shown(_PROGRAM_DASHBOARD),
-    "kvtop dump 4211": Expected(r"(?s)my-server.*my-server:\d"),
-    "kvtop dump gunicorn": Expected(r"\S+:\d+ +\S", replace={"gunicorn": SERVICE}),
+    "kvtop dump 4211": Expected(r"(?s)my-server.*<module>"),
+    "kvtop dump gunicorn": Expected("<module>", replace={"gunicorn": SERVICE}),
     # watch
     "kvtop watch redis-server --on 'cpu-wait>30%' --on 'memory>2GB'": _watched("redis-server"),
     "kvtop watch nginx --on 'p99>200ms'": _watched("nginx"),

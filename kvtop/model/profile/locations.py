@@ -1,6 +1,6 @@
 """Shortens the path of a source file for panes, printed tables and findings.
 
-A file of the application has only its base name. A library's file also has its package, because
+A file that is not installed has only its base name. Any other also has its package, because
 names such as ``app.py`` and ``util.py`` occur everywhere::
 
     /srv/shop/views/orders.py                           orders.py
@@ -30,15 +30,17 @@ its length."""
 def short_path(file: str, is_launched: bool = False) -> str:
     """Return a source file's path, shortened for display.
 
-    A deeply nested file of a library is shown as ``package/…/file``. ``is_launched`` is the
-    `Frame.is_launched` of a function in the file.
+    A deeply nested file of a library is shown as ``package/…/file``, and one of the application
+    by its name alone. ``is_launched`` is the `Frame.is_launched` of a function in the file.
     """
     base_name = short_file_name(file)
     in_library = _VERSION.sub("", _path_from_package(file[-_MAX_PATH_LENGTH:]))
     parts = _PACKAGE_AND_REST.fullmatch(in_library)
-    if parts is None or is_launched:
+    if parts is None:
         return base_name
-    return in_library if parts["rest"].count("/") <= 1 else f"{parts['package']}/…/{base_name}"
+    if parts["rest"].count("/") <= 1:
+        return in_library
+    return base_name if is_launched else f"{parts['package']}/…/{base_name}"
 
 
 def _path_from_package(file: str) -> str:

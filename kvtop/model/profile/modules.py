@@ -8,10 +8,11 @@ from kvtop.model.profile.code_origin import is_package_code
 from kvtop.model.profile.frames import Frame, short_file_name
 from kvtop.model.profile.labels import strip_arguments
 from kvtop.model.profile.languages.go import GO
-from kvtop.model.profile.packages import installed_package
+from kvtop.model.profile.packages import installed_package as installed_package
 from kvtop.model.profile.source_paths import library_of
 
 _PYTHON_ROOT = re.compile(r".*/(?:(?:site|dist)-packages|python3[\d.]*)/")
+_FROZEN_MODULE = re.compile(r"<frozen (.+)>")
 _GO_PACKAGE = re.compile(r"([^()\[]*/)?[^.]*")
 _GO_PLUMBING = re.compile(r"(.*/)?internal(/.*)?|runtime(/.*)?|syscall|io|bufio|sync|reflect")
 """Matches low-level Go packages that any library may call on the way to another library or the
@@ -40,8 +41,10 @@ def display_name(frame: Frame) -> str:
     The top level of a Python module is named after the module: ``flask.app`` if the module is
     installed, and otherwise by its file, ``report.py``.
     """
-    if frame.symbol != "<module>" or not frame.file:
+    if frame.symbol != "<module>" or frame.file in ("", "<string>", "<stdin>"):
         return frame.symbol
+    if frozen := _FROZEN_MODULE.fullmatch(frame.file):
+        return frozen[1]
     is_installed = frame.file.endswith(".py") and _PYTHON_ROOT.match(frame.file)
     return module_name(frame) if is_installed else short_file_name(frame.file)
 

@@ -50,10 +50,16 @@ def package_of(frame: Frame) -> Package | None:
 def marked(frame: Frame, application: Set[Package]) -> Frame:
     """Return the frame with `Frame.is_launched` set if it is in one of the packages.
 
-    The npm packages ``@eslint/*`` count as parts of ``eslint``.
+    A package that is named after one of them is a part or a plug-in of it, and counts too:
+    ``@eslint/js``, ``eslint-plugin-import``, ``pydata_sphinx_theme``, ``sphinxcontrib``.
     """
     package = package_of(frame) if application else None
-    if package is not None and package not in application and package.name.startswith("@"):
-        package = Package(package.language, package.name[1:].partition("/")[0])
-    is_launched = package in application
+    is_launched = package is not None and not application.isdisjoint(_namesakes(package))
     return frame if frame.is_launched == is_launched else replace(frame, is_launched=is_launched)
+
+
+@lru_cache(maxsize=1024)
+def _namesakes(package: Package) -> frozenset[Package]:
+    """Return a package, and the packages that it could be named after."""
+    words = re.split("[-_@/]|contrib", package.name)
+    return frozenset(Package(package.language, name) for name in (package.name, *words))

@@ -2,6 +2,8 @@ from __future__ import annotations
 
 import pytest
 
+from corpus.case import CORPUS
+from kvtop.formats.read import read_profile
 from kvtop.model.profile.application import ApplicationFinder, find_application, with_application
 from kvtop.model.profile.categories import Category, category
 from kvtop.model.profile.frames import (
@@ -13,6 +15,7 @@ from kvtop.model.profile.frames import (
 )
 from kvtop.model.profile.matching import move_stacks
 from kvtop.model.profile.model import Profile
+from kvtop.model.profile.packages import installed_package
 from kvtop.model.profile.stacks import StackTable
 
 DEBIAN = "/usr/lib/python3/dist-packages"
@@ -161,10 +164,11 @@ def test_a_package_that_a_program_only_uses_is_a_library(command, stack):
     assert Run(command).sample(*stack).application <= {"view"}
 
 
-def test_the_npm_scope_of_the_application_is_a_part_of_it():
-    run = Run("eslint .").sample(npm("lint", "eslint/lib/a.js"), npm("load", "@eslint/rc/a.js"))
+@pytest.mark.parametrize("package", ["@eslint/js", "eslint-plugin-import", "@vue/eslint-config"])
+def test_a_package_that_is_named_after_the_application_is_a_part_of_it(package):
+    stack = npm("lint", "eslint/a.js"), npm("load", f"{package}/a.js"), npm("x", "eslinter/a.js")
 
-    assert run.application == {"lint", "load"}
+    assert Run("eslint .").sample(*stack).application == {"lint", "load"}
 
 
 def test_a_child_with_the_name_of_a_library_does_not_make_it_the_application():
@@ -272,6 +276,23 @@ def test_the_order_of_the_stacks_in_a_file_does_not_matter(hosted, application):
     find_application(Profile.from_counts(table, dict(zip(ids, (hosted, 500, 1), strict=True))))
 
     assert application_in(table, ids) == {"view", *application}
+
+
+def test_a_recording_of_an_installed_program_has_its_application():
+    profile = read_profile(str(CORPUS / "recordings" / "datasette-facets.kvtop"))
+
+    frames = map(profile.table.frame, profile.frame_ids)
+    own = {installed_package(frame) for frame in frames if category(frame) is Category.APPLICATION}
+    assert own == {"datasette"}
+
+
+def test_a_file_of_another_profiler_has_its_application(tmp_path):
+    path = tmp_path / "py-spy.folded"
+    path.write_text(f"<module> (/venv/bin/datasette:8);serve ({SERVE.file}:1) 5\n")
+
+    profile = read_profile(str(path))
+
+    assert application_in(profile.table, profile.counts) == {"serve"}
 
 
 def test_a_thread_dump_has_the_same_application():

@@ -81,5 +81,5 @@ def test_a_narrow_column_keeps_the_file_and_line(width: int, shown: str) -> None
     assert text.rstrip() == shown
 
 
-def test_a_file_of_the_package_that_was_launched_has_only_its_name() -> None:
-    assert short_path(f"{PACKAGES}/datasette/views/table.py", is_launched=True) == "table.py"
+def test_a_deep_file_of_the_package_that_was_launched_has_only_its_name() -> None:
+    assert short_path(f"{PACKAGES}/kvtop/workload/raft/core.py", is_launched=True) == "core.py"
