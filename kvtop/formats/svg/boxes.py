@@ -6,15 +6,12 @@ import colorsys
 from functools import cache
 from itertools import accumulate, groupby
 from typing import NamedTuple
-from zlib import crc32
 
 from msgspec import Struct
 
-from kvtop.model.profile.categories import Category, category
+from kvtop.model.profile.categories import SHADES, Category, category, shade_of
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.tree import ROOT, CallTree
-
-_SHADES = 8
 
 
 class _Tone(Struct, frozen=True):
@@ -34,7 +31,7 @@ class _Palette(Struct, frozen=True):
 
 _PALETTES = {
     Category.APPLICATION: _Palette((30, 46), light=_Tone(86, 66, 77), dark=_Tone(62, 25, 34)),
-    Category.LIBRARY: _Palette((204, 220), light=_Tone(64, 70, 81), dark=_Tone(46, 27, 37)),
+    Category.LIBRARY: _Palette((172, 236), light=_Tone(64, 64, 85), dark=_Tone(46, 23, 40)),
     Category.KERNEL: _Palette((268, 284), light=_Tone(60, 73, 83), dark=_Tone(40, 35, 45)),
     Category.INTERPRETER: _Palette((146, 172), light=_Tone(26, 74, 82), dark=_Tone(20, 32, 39)),
     Category.UNSYMBOLIZED: _Palette((220, 230), light=_Tone(8, 72, 79), dark=_Tone(7, 33, 39)),
@@ -101,22 +98,14 @@ def narrow_runs(tree: CallTree, min_weight: float) -> list[NarrowRun]:
     return runs
 
 
-def shade(frame: Frame) -> int:
-    """Return the index of a frame's color shade within its category.
-
-    The index depends only on the function's name, so a function has the same shade in every file.
-    """
-    return crc32(frame.symbol.encode("utf-8", "replace")) % _SHADES
-
-
 def fill_class(frame: Frame) -> str:
     """Return the CSS class that gives a frame its color."""
-    return _class_name(category(frame), shade(frame))
+    return _class_name(category(frame), shade_of(frame))
 
 
 def legend_class(frame_category: Category) -> str:
     """Return the CSS class of a category's swatch in the legend."""
-    return _class_name(frame_category, 3)
+    return _class_name(frame_category, SHADES // 2)
 
 
 @cache
@@ -135,7 +124,7 @@ def _class_name(frame_category: Category, shade: int) -> str:
 
 def _css_rules(frame_category: Category, hues: tuple[int, int], tone: _Tone) -> list[str]:
     rules = []
-    for shade in range(_SHADES):
+    for shade in range(SHADES):
         name = _class_name(frame_category, shade)
         rules.append(f".{name},.{name}>rect{{fill:{_color(hues, tone, shade)}}}")
     return rules
@@ -143,10 +132,10 @@ def _css_rules(frame_category: Category, hues: tuple[int, int], tone: _Tone) -> 
 
 def _color(hues: tuple[int, int], tone: _Tone, shade: int) -> str:
     first_hue, last_hue = hues
-    hue = first_hue + (last_hue - first_hue) * shade / (_SHADES - 1)
+    hue = first_hue + (last_hue - first_hue) * shade / (SHADES - 1)
     # Shuffle the lightness, so that shades with similar hues are still easy to tell apart.
-    lightness_step = shade * 3 % _SHADES
+    lightness_step = shade * 5 % SHADES
     lightness_range = tone.max_lightness - tone.min_lightness
-    lightness = tone.min_lightness + lightness_range * lightness_step / (_SHADES - 1)
+    lightness = tone.min_lightness + lightness_range * lightness_step / (SHADES - 1)
     rgb = colorsys.hls_to_rgb(hue / 360, lightness / 100, tone.saturation / 100)
     return "#" + "".join(f"{round(255 * channel):02x}" for channel in rgb)

@@ -16,6 +16,7 @@ from kvtop.formats.svg.boxes import NarrowRun, SvgBox, fill_class, legend_class
 from kvtop.model.profile.categories import LEGEND, category
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.labels import shorten
+from kvtop.model.profile.modules import display_name
 from kvtop.util.formatting import amount
 from kvtop.util.wrapping import wrap_text
 
@@ -125,16 +126,17 @@ def _render_boxes(page: Page) -> Iterator[str]:
     for index, box in enumerate(page.boxes):
         frame = page.frames[box.frame]
         if box.frame not in name_and_class_by_frame:
-            name_and_class_by_frame[box.frame] = escape(frame.symbol), fill_class(frame)
+            name_and_class_by_frame[box.frame] = escape(display_name(frame)), fill_class(frame)
         name, css_class = name_and_class_by_frame[box.frame]
         if page.box_styles is None:
             tooltip = f"{amount(box.weight, page.unit)}, {100 * box.weight / page.total:.2f}%"
         else:
             css_class, tooltip = page.box_styles[index]
         x, y, width = page.place(box)
+        label = _name_within(display_name(frame), width)
         yield (
             f'<g class="box {css_class}"><title>{name} ({escape(tooltip)})</title>'
-            f"{_rectangle(x, y, width)}{_label(_name_within(frame.symbol, width), x, y)}</g>\n"
+            f"{_rectangle(x, y, width)}{_label(label, x, y)}</g>\n"
         )
 
 
