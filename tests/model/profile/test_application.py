@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from corpus.case import CORPUS
-from kvtop.formats.read import 
+from kvtop.formats.read import open_profile
 from kvtop.model.profile.application import ApplicationFinder, find_application, with_application
 from kvtop.model.profile.categories import Category, category
 from kvtop.model.profile.frames import (
@@ -279,7 +279,7 @@ def test_the_order_of_the_stacks_in_a_file_does_not_matter(hosted, application):
 
 
 def test_a_recording_of_an_installed_program_has_its_application():
-    profile = (str(CORPUS / "recordings" / "datasette-facets.kvtop"))
+    profile = open_profile(str(CORPUS / "recordings" / "datasette-facets.kvtop"))
 
     frames = map(profile.table.frame, profile.frame_ids)
     own = {installed_package(frame) for frame in frames if category(frame) is Category.APPLICATION}
@@ -290,7 +290,7 @@ def test_a_file_of_another_profiler_has_its_application(tmp_path):
     path = tmp_path / "py-spy.folded"
     path.write_text(f"<module> (/venv/bin/datasette:8);serve ({SERVE.file}:1) 5\n")
 
-    profile = (str(path))
+    profile = open_profile(str(path))
 
     assert application_in(profile.table, profile.counts) == {"serve"}
 
