@@ -74,7 +74,7 @@ def script_with_small_callees(scenario: Scenario) -> Scenario:
 
 def test_the_top_level_of_a_script_is_blamed_only_for_its_self_time() -> None:
     finding = script_with_small_callees(cpu_bound()).cpu_samples(875, app("<module>", 17)).first
-    assert finding.headline == "<module> (shop.py:17) uses 60% of CPU time itself"
+    assert finding.headline == "shop.py:17 uses 60% of CPU time itself"
 
 
 def test_a_top_level_that_mostly_calls_others_is_not_blamed() -> None:

@@ -16,6 +16,7 @@ from kvtop.commands.diff.metrics import Judgment, MetricChange, Role
 from kvtop.commands.diff.model import MEMORY, Run
 from kvtop.commands.diff.route_metrics import RouteMetrics
 from kvtop.commands.diff.routes import RouteChange, RowChange
+from kvtop.model.profile.modules import display_name
 from kvtop.model.profile.request_labels import shorten_request
 from kvtop.model.profile.statistics import Difference
 from kvtop.model.profile.units import SAMPLES_UNIT
@@ -126,7 +127,7 @@ def _verdict(comparison: Comparison, verdict: Verdict) -> Item:
     for function in verdict.culprits:
         delta = function.by(condition.attribution).delta * unit.scale
         sign = "-" if delta < 0 else "+"
-        name = safe_text(function.frame.symbol, _MAX_SYMBOL_LENGTH)
+        name = safe_text(display_name(function.frame), _MAX_SYMBOL_LENGTH)
         if location := _location(function):
             name += f"  [{location}]"
         culprits.append(f"{name}: {sign}{number(abs(delta))} {unit.suffix}")
@@ -276,7 +277,7 @@ def _function_table(comparison: Comparison, max_functions: int) -> Iterator[Bloc
             number(function.self_time.before_rate * unit.scale),
             number(function.self_time.after_rate * unit.scale),
             _relative_text(function.self_time.relative),
-            function.frame.symbol,
+            display_name(function.frame),
             _location(function),
         ]
         for function in changed[:max_functions]
@@ -289,7 +290,7 @@ def _function_table(comparison: Comparison, max_functions: int) -> Iterator[Bloc
 
 def _location(function: FunctionChange) -> str:
     frame = function.frame
-    location = location_cell(frame.file, frame.line, frame.object)
+    location = location_cell(frame.file, frame.line, frame.object, frame.is_launched)
     return "" if location == frame.symbol.strip("[]") else location
 
 

@@ -433,7 +433,7 @@
   const RUST_HASH = /::h[0-9a-f]{16}$/;
   const QUALIFIERS = /(\s(const|volatile|noexcept|&&?))+$/;
   const ANONYMOUS_PART = new RegExp(String.raw`^([<.:]|\{(?!\w+:\d)|(func|abi|v)?\d+(\W|$)`
-    + String.raw`|(run|call|apply|(_M_)?invoke|execute|poll|operator\(\))$)`);
+    + String.raw`|(run|call|apply|(_M_)?invoke|execute|poll|py|operator\(\))$)`);
   const RUST_IMPL = /(?<![\w:])[\w:]*<impl (?:[\w:]+ for )?([^<> ]+)>/g;
   const RUST_TYPE = /^<&?(?:mut )?([\w:]+)(?: as [^<>]+)?>(?=::)/;
   const END_OF_IDENTIFIER = /[\p{L}\p{N}_~>\uE007]/u;

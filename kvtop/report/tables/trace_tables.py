@@ -27,6 +27,7 @@ from kvtop.model.events.trace import (
 from kvtop.model.profile.frames import Frame, make_frame
 from kvtop.model.profile.labels import object_name, strip_arguments
 from kvtop.model.profile.locations import short_path
+from kvtop.model.profile.modules import display_name
 from kvtop.model.state.run_state import RunState, default_label
 
 ProcessNamer = Callable[[int, str], str]
@@ -162,7 +163,7 @@ def _holder_text(holder: MutexHolder | None) -> str:
     if holder.function is None:
         return f"{holder.thread.name} {holder.thread.tid}" if holder.thread else "threads"
     who = holder.thread.tid if holder.thread else "threads"
-    return f"{who} in {strip_arguments(holder.function.symbol)}"
+    return f"{who} in {strip_arguments(display_name(holder.function.frame))}"
 
 
 class TextColumn(NamedTuple):
