@@ -11,6 +11,7 @@ from kvtop.analysis.functions.details import Caller, FunctionWeights, callees_of
 from kvtop.analysis.profiles import Measure
 from kvtop.analysis.wall_time.slices import microseconds_by_stack
 from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.modules import display_name
 from kvtop.model.state.source_code import SourceIndex
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.interfaces import RunViewer
@@ -99,7 +100,7 @@ class SourcePreview(Pane):
     def status_labels(self) -> Sequence[Label]:
         if self._frame is None:
             return []
-        symbol = self.state.table.display_frame(self._frame).symbol
+        symbol = display_name(self.state.table.display_frame(self._frame))
         return [text_label(symbol, "bold"), text_label(location(self._viewer, self._frame))]
 
     @override
@@ -137,24 +138,26 @@ class SourcePreview(Pane):
             if weight < least:
                 break
             share = f"{weight / function.total:>4.0%}"
-            lines.append(self.line_of((share, "bold"), (" in ", "dim"), (callee.symbol, "")))
+            lines.append(self.line_of((share, "bold"), (" in ", "dim"), (display_name(callee), "")))
         callers = function.callers[: height // 3 or 1]
         free_lines = max(0, height - len(lines) - len(callers))
         for caller in callers:
             lines.append(self._caller_line(function, caller, outer_callers=0))
             if caller is callers[0]:
                 path = caller.callers[:free_lines]
-                lines += (self.line_of((f"{'←':>9} {frame.symbol}", "dim")) for frame in path)
+                lines += (
+                    self.line_of((f"{'←':>9} {display_name(frame)}", "dim")) for frame in path
+                )
         return lines
 
     def _caller_line(
         self, function: FunctionWeights, caller: Caller, outer_callers: int = _MAX_OUTER_CALLERS
     ) -> Strip:
-        outer = "".join(f" ← {frame.symbol}" for frame in caller.callers[:outer_callers])
+        outer = "".join(f" ← {display_name(frame)}" for frame in caller.callers[:outer_callers])
         return self.line_of(
             (f"{caller.weight / function.total:>4.0%}", "bold"),
             (" from ", "dim"),
-            (caller.frame.symbol, ""),
+            (display_name(caller.frame), ""),
             (outer, "dim"),
         )
 

@@ -23,6 +23,7 @@ from kvtop.analysis.stacks.outer_frames import without_script_start
 from kvtop.analysis.stacks.trim_stacks import is_hidden, trim_groups, trim_stacks
 from kvtop.app.screens.base import ProfileScreen
 from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.modules import display_name
 from kvtop.model.profile.neighbors import neighbors
 from kvtop.model.profile.stacks import PinnedStacks, merge_counts
 from kvtop.model.profile.tree import ROOT, Groups, ViewOptions
@@ -312,7 +313,7 @@ class GraphScreen(ProfileScreen):
         callers, callees = (
             neighbors(table, counts, table.intern(function)) if function else ({}, {})
         )
-        name = table.display_frame(function).symbol if function else ""
+        name = display_name(table.display_frame(function)) if function else ""
         total = self.graph.state.tree.total[ROOT]
         self.callers.show_calls(name, callers, total, self.graph.unit)
         self.callees.show_calls(name, callees, total, self.graph.unit)

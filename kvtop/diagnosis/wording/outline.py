@@ -64,7 +64,7 @@ from kvtop.model.events import ThreadState
 from kvtop.model.profile.code_origin import MAX_NAME_LENGTH, CodeOrigin, code_origin, is_anonymous
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.labels import shorten, strip_arguments
-from kvtop.model.profile.modules import installed_package
+from kvtop.model.profile.packages import installed_package
 from kvtop.model.profile.request_labels import shorten_request
 from kvtop.util.formatting import duration_text
 from kvtop.util.sanitize import safe_text

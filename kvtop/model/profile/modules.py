@@ -8,7 +8,7 @@ from kvtop.model.profile.code_origin import is_package_code
 from kvtop.model.profile.frames import Frame, short_file_name
 from kvtop.model.profile.labels import strip_arguments
 from kvtop.model.profile.languages.go import GO
-from kvtop.model.profile.packages import installed_package as installed_package
+from kvtop.model.profile.packages import installed_package
 from kvtop.model.profile.source_paths import library_of
 
 _PYTHON_ROOT = re.compile(r".*/(?:(?:site|dist)-packages|python3[\d.]*)/")

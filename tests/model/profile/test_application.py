@@ -288,7 +288,7 @@ def test_a_recording_of_an_installed_program_has_its_application():
 
 def test_a_file_of_another_profiler_has_its_application(tmp_path):
     path = tmp_path / "py-spy.folded"
-    path.write_text(f"<module> (/venv/bin/datasette:8);serve ({SERVE.file}:1) 5\n")
+    path.write_text(f"_run_code (<frozen runpy>:8);serve ({SERVE.file}:1) 5\n")
 
     profile = open_profile(str(path))
 
