@@ -102,6 +102,16 @@ def test_time_that_is_not_attributed_follows_the_known_rows() -> None:
     assert titles(shown) == [waiting_for("A"), "not attributed", "total"]
 
 
+def test_a_phase_that_a_stall_fills_has_only_the_line_of_the_stall() -> None:
+    times = Times(0.1, 0.1)
+    sync = Reason(ThreadState.DISK, "node0", times, stall=ThreadState.DISK)
+    named = table(call("A", 1.0), Row(Phase.QUEUED, times, reasons=(sync,)))
+
+    shown = route_table.shown_table(named, FUNCTIONS, stall=ThreadState.DISK)
+
+    assert [line.times.mean for line in shown.rows] == pytest.approx([1.0, 0.1])
+
+
 def test_cpu_time_in_one_function_is_one_line() -> None:
     assert cells(computing({RENDER: 100})) == [("100 ms", "100 ms", "on CPU in render (a.py:1)")]
 
