@@ -217,7 +217,7 @@ _TROUBLES: tuple[Rule[_SlowNodes], ...] = (
         "The database has reached its quota, so the store refuses writes.",
         (one_of(_SlowNodes.trouble, ProblemKind.FULL),),
         _full_database,
-        "compact and defragment the database, or raise its quota; then disarm the alarm",
+        "compact and defragment it, or raise its quota; then disarm the alarm",
         lambda nodes: "Reads still work. This is the store's own limit, and not that of the disk.",
         Kind.CLUSTER,
         Severity.CRITICAL,

@@ -76,6 +76,6 @@ JAVASCRIPT = Language(
     ),
     advice=Advice(
         busy_polling="await the event, or use a timer instead of setImmediate",
-        finding_leaks="start node with --heapsnapshot-signal=SIGUSR2, and compare two snapshots",
+        finding_leaks="run node --heapsnapshot-signal=SIGUSR2, and compare two snapshots",
     ),
 )

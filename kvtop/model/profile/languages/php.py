@@ -22,7 +22,7 @@ from kvtop.model.profile.languages.language import (
 COMPILER = Compiler(
     "compiling PHP files",
     r"(dtrace_|phar_)?compile_file|zend_compile(_\w+)?|zendparse|lex_scan|pass_two",
-    "enable OPcache (opcache.enable=1), and make it large enough for all files",
+    "enable OPcache (opcache.enable=1), with room for all files",
 )
 
 # Composer's packages, and those of PEAR and the distribution.
