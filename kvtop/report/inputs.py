@@ -29,8 +29,9 @@ class RecordedRun(Struct):
 
     @property
     def seconds(self) -> float:
-        """The length of the recording."""
-        return self.end - self.start
+        """The length of the run. See `RunState.run_span`."""
+        start, end = self.state.run_span(self.start, self.end)
+        return end - start
 
     @property
     def unix_start(self) -> float:

@@ -18,7 +18,7 @@ class RecordedSession(Session):
     async def start(self) -> None:
         """Read the recording. Raises RecordingError."""
         self.state = self._recording.load_state()
-        start, end = self._recording.span
+        start, end = self.state.run_span(*self._recording.span)
         self.recorded_seconds = end - start
 
     async def stop(self) -> None:

@@ -181,12 +181,7 @@ def _sampled_seconds(session: Session, scope: Scope) -> float:
     """Return the sampled seconds in the scope, excluding time before and after a command."""
     state = session.state
     start, _ = scope.span(-inf, session.measured_until)
-    command, last_sample = state.command_exit, state.perf.last_time
-    if command is None:
-        return state.sampled_seconds(max(start, session.command_started_at))
-    # The command's children may have outlived it.
-    end = command.time if last_sample is None else max(command.time, last_sample)
-    return state.sampled_seconds(max(start, command.started_at), end)
+    return state.sampled_seconds(*state.run_span(max(start, session.command_started_at), inf))
 
 
 def _samples_by_event(state: RunState, selection: SampleFilter) -> dict[str, int]:

@@ -174,7 +174,7 @@ def _chart(
         format_value,
         drawable[:_MAX_SERIES],
         start=0.0,
-        end=max(recorded.seconds, _MIN_CHART_SECONDS),
+        end=max(recorded.end - recorded.start, _MIN_CHART_SECONDS),
         marks=chart_marks(recorded),
         log_scale=log_scale,
         has_table=has_table,
