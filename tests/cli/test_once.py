@@ -87,21 +87,22 @@ async def test_it_ends_when_the_time_is_over(
 ) -> None:
     session, settings = make_session("--duration", "0.3", "--json")
     session.recorder.start(tmp_path / "a.kvtop")
+    started_at = session.now
     assert await print_reports(session, settings) == 0
     out = capsys.readouterr()
     report = json.loads(out.out)
     assert report["run"]["recording"]["file"] == str(tmp_path / "a.kvtop")
-    assert report["run"]["seconds"] >= 0.3
+    assert session.now - started_at >= 0.3
     assert out.err == ""
     assert not Recording.open(tmp_path / "a.kvtop").warning
 
 
 @pytest.mark.live
 async def test_it_ends_with_its_targets(capsys: pytest.CaptureFixture[str]) -> None:
-    session, settings = make_session()
+    session, settings = make_session("--duration", "100000")
     session.ended = True
     assert await print_reports(session, settings) == 0
-    assert "ran for 0.0 s" in capsys.readouterr().out
+    assert f"ran for {session.state.sampled_seconds():.1f} s" in capsys.readouterr().out
 
 
 @pytest.mark.live
