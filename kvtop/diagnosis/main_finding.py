@@ -47,7 +47,7 @@ from kvtop.diagnosis.finding_templates import FindingTemplate, Panes
 from kvtop.diagnosis.label_rules import FLAT_PROFILE, SLOW_ENDPOINT, UNLABELED, LabelRule
 from kvtop.diagnosis.metrics import command_name
 from kvtop.diagnosis.model import Finding, Kind, OutlineRow, Severity, View
-from kvtop.diagnosis.other_side import other_side, wait_in
+from kvtop.diagnosis.other_side import other_side, wait_in, waits_for_tick
 from kvtop.diagnosis.places import MIN_SHARE_OF_END, Place, shares_in
 from kvtop.diagnosis.subjects import Subject
 from kvtop.diagnosis.units import percent
@@ -554,7 +554,7 @@ def _handshakes(cause: Cause) -> str:
 def _next_tool(cause: Cause) -> str:
     """Return advice on how to investigate a cause that kvtop cannot see into, or ""."""
     row, reason = cause.row, cause.reason
-    if cause.reply_period and cause.subject.route and cause.subject.route.waits_for_tick:
+    if waits_for_tick(cause):
         return "find the timer or batch interval of that length, and shorten it or act at once"
     if cause.state is ThreadState.KERNEL:
         return "press w to see the kernel function that it waits in"

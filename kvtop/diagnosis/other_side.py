@@ -71,9 +71,9 @@ def other_side(cause: Cause) -> Clause | None:
 
     If that names no work, the clause says what the wait coincides with.
     """
-    if cause.reply_period and (route := cause.subject.route):
+    if cause.reply_period:
         timer = "it fires" if cause.state is ThreadState.TIMER else "a timer releases the replies"
-        how = timer if route.waits_for_tick else "replies go out in batches"
+        how = timer if waits_for_tick(cause) else "replies go out in batches"
         return Clause(f"{how} every {duration_text(significant(cause.reply_period, 2))}")
     awaited = _awaited_activity(cause)
     is_idle = cause.reason is None or cause.reason.state in WITHOUT_WORK
@@ -82,6 +82,14 @@ def other_side(cause: Cause) -> Clause | None:
     if is_idle and _are_all_members_idle(cause):
         return Clause("all members are idle meanwhile, so they wait for a timer or the network")
     return awaited
+
+
+def waits_for_tick(cause: Cause) -> bool:
+    """Return whether replies go out in batches because of a timer, and not of slow rounds."""
+    route = cause.subject.route
+    if route is None or not cause.reply_period:
+        return False
+    return route.waits_for_tick or _are_all_members_idle(cause)
 
 
 def _are_all_members_idle(cause: Cause) -> bool:

@@ -126,3 +126,11 @@ def test_the_caller_that_forces_a_collection_is_named() -> None:
     sample(scenario, 0, 0.2, *forcing, event=WALL_CLOCK)
 
     assert "; tidy_up (shop.py:20) forces it" in scenario.headline
+
+
+def test_batches_of_a_store_whose_members_all_idle_are_a_timers() -> None:
+    store = light_server().process(IN_EPOLL, pid=20, label="follower", **SERVER)
+
+    headline = answered_at(TICKS, between(0.1, 0.2), store, from_peers=20.0).headline
+
+    assert headline.endswith("; a timer releases the replies every 100 ms")

@@ -92,7 +92,8 @@ def _without_idle_mixtures(
 def _runner_up(cause: Cause) -> Cause | None:
     """Return a second cause with nearly as much time as ``cause``, or None."""
     subject, named = cause.subject, _part_with_function(cause)
-    if named is None or cause.place is None:
+    # Every function waits for the GIL alike, so a second one would add nothing.
+    if named is None or cause.place is None or cause.state is ThreadState.GIL:
         return None
     # A function that has several callers has more time than any one of its parts.
     weight = max(named.weight, cause.around_work.weight * cause.place.shares[0])

@@ -344,8 +344,13 @@ def _is_layer(frame: Frame) -> bool:
     return is_closure(frame) or not is_application(frame)
 
 
+def _has_empty_name(frame: Frame) -> bool:
+    """Return whether a caller's name adds nothing. In a compiled library, ``Get`` does not."""
+    return is_generic(frame) if is_library_work(frame) else passes_on(frame)
+
+
 def _only_passes_on(frame: Frame) -> bool:
-    return is_decorator(frame) or is_anonymous(frame) or is_closure(frame) or passes_on(frame)
+    return _has_empty_name(frame) or is_decorator(frame) or is_anonymous(frame) or is_closure(frame)
 
 
 def _by_importance(chain: Sequence[AppFunction], calls_server: bool) -> list[int]:
@@ -371,7 +376,7 @@ def _by_importance(chain: Sequence[AppFunction], calls_server: bool) -> list[int
     exits = [index for index in exits if not _is_layer(chain[index].frame)]
     callers = list(takewhile(lambda index: _is_caller(chain, index, main), reversed(range(main))))
     callers = [index for index in callers if not _is_layer(chain[index].frame)]
-    callers = [index for index in callers if not passes_on(chain[index].frame)]
+    callers = [index for index in callers if not _has_empty_name(chain[index].frame)]
     if calls_server:  # The functions in the same file are the client's own wrappers.
         outside = [index for index in callers if chain[index].file != chain[main].file]
         callers = outside or callers
