@@ -9,14 +9,18 @@ histogram, and uses the examined requests only to divide similar latencies among
 Of 600 batches with similar requests, `representative` keeps 64: the newest, and 63 from all over
 the range. It adds those with the three slowest requests of each route. If five batches contain one
 failed request each, it keeps all five too, because that kind of request is rare.
+
+A request costs as much to examine as all of its calls. So of the requests in those batches that
+make many calls, only enough of each kind are kept.
 """
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence, Set
 from heapq import nlargest
 from math import frexp
+from operator import attrgetter
 from zlib import crc32
 
 from kvtop.model.events import ObservedExchange
@@ -28,6 +32,11 @@ examined in full, which gives each row of a route's table enough stack samples."
 MIN_REQUESTS_OF_KIND = 10
 """Minimum number of requests to examine for each combination of route, status and approximate
 latency. This ensures that rare routes, errors and stalls are not skipped."""
+ENOUGH_COSTLY_REQUESTS, ENOUGH_CALLS = 25, 750
+"""Requests with many calls are left out once this many of the same kind, with this many calls in
+total, have been chosen. Those divide their kind's time among the causes to within a few percent."""
+_MIN_CALLS_OF_COSTLY_REQUEST = 5
+"""Requests with fewer calls are cheap to examine, and their stack samples are needed."""
 SLOWEST_OF_ROUTE = 3
 """How many of each route's slowest requests are always examined. ``--route`` prints that many."""
 
@@ -41,19 +50,56 @@ def representative(batches: Sequence[KeptBatch]) -> list[KeptBatch]:
         return list(batches)
     chosen, examined = {batches[-1]}, Counter[object]()
     # The order is pseudorandom but stable, so that a moving window keeps most of its batches.
-    for batch in sorted(batches, key=lambda batch: crc32(b"%f" % batch.time)):
+    shuffled = sorted(batches, key=lambda batch: crc32(b"%f" % batch.time))
+    for batch in shuffled:
         kinds = list(map(_kind, _answered(batch)))
         is_rare = any(examined[kind] < MIN_REQUESTS_OF_KIND for kind in kinds)
         if is_rare or len(chosen) < MIN_BATCHES:
             chosen.add(batch)
             examined.update(kinds)
-    by_route = defaultdict[str, list[tuple[float, KeptBatch]]](list)
+    by_route = defaultdict[str, list[tuple[ObservedExchange, KeptBatch]]](list)
     for batch in batches:
         for request in _answered(batch):
-            by_route[request.name].append((request.seconds, batch))
-    for latencies in by_route.values():
-        chosen |= _batches_of_slowest(SLOWEST_OF_ROUTE, latencies)
-    return [batch for batch in batches if batch in chosen]
+            by_route[request.name].append((request, batch))
+    slowest = dict(
+        pair for requests in by_route.values() for pair in _slowest(SLOWEST_OF_ROUTE, requests)
+    )
+    chosen.update(slowest.values())
+    thinned = _with_few_calls((batch for batch in shuffled if batch in chosen), slowest.keys())
+    return [thinned[batch] for batch in batches if batch in chosen]
+
+
+def _with_few_calls(
+    batches: Iterable[KeptBatch], needed: Set[ObservedExchange]
+) -> dict[KeptBatch, KeptBatch]:
+    """Map each batch to one without the costly requests of which earlier batches have enough."""
+    thinned, requests_by_kind, calls_by_kind = {}, Counter[object](), Counter[object]()
+    for batch in batches:
+        kept, calls = [], _calls_by_request(batch)
+        for request in batch.requests:
+            kind = _kind(request)
+            if calls[request.id] < _MIN_CALLS_OF_COSTLY_REQUEST or request.is_unanswered:
+                kept.append(request)
+            elif (
+                request in needed
+                or requests_by_kind[kind] < ENOUGH_COSTLY_REQUESTS
+                or calls_by_kind[kind] < ENOUGH_CALLS
+            ):
+                kept.append(request)
+                requests_by_kind[kind] += 1
+                calls_by_kind[kind] += calls[request.id]
+        thinned[batch] = batch.with_only(kept)
+    return thinned
+
+
+def _calls_by_request(batch: KeptBatch) -> Counter[int]:
+    """Count each request's calls by its ID, including the calls that the called servers made."""
+    roots, calls = {request.id: request.id for request in batch.requests}, Counter[int]()
+    for exchange in sorted(batch.exchanges, key=attrgetter("began")):
+        if root := roots.get(exchange.parent):
+            roots.setdefault(exchange.id, root)
+            calls[root] += exchange.is_call
+    return calls
 
 
 def with_slowest(
@@ -66,13 +112,13 @@ def with_slowest(
     """
     if len(batches) <= MIN_BATCHES:
         return list(batches)
-    latencies = (
-        (request.seconds, batch)
+    wanted = (
+        (request, batch)
         for batch in batches
         for request in _answered(batch)
         if is_wanted(request.name)
     )
-    chosen = {batches[-1], *_batches_of_slowest(count, latencies)}
+    chosen = {batches[-1], *(batch for _, batch in _slowest(count, wanted))}
     return [batch for batch in batches if batch in chosen]
 
 
@@ -86,5 +132,7 @@ def _kind(request: ObservedExchange) -> tuple[str, str, int]:
     return request.name, request.status, exponent
 
 
-def _batches_of_slowest(count: int, latencies: Iterable[tuple[float, KeptBatch]]) -> set[KeptBatch]:
-    return {batch for _, batch in nlargest(count, latencies, key=lambda pair: pair[0])}
+def _slowest(
+    count: int, requests: Iterable[tuple[ObservedExchange, KeptBatch]]
+) -> list[tuple[ObservedExchange, KeptBatch]]:
+    return nlargest(count, requests, key=lambda pair: pair[0].seconds)

@@ -9,6 +9,7 @@ import pickle
 import zlib
 from collections import defaultdict, deque
 from collections.abc import Collection, Iterable, Sequence
+from copy import copy
 from functools import partial
 from itertools import groupby, starmap
 from math import inf
@@ -27,6 +28,7 @@ from kvtop.model.events import (
     NodeProbes,
     NodeState,
     NodeStatus,
+    ObservedExchange,
     PeerLinks,
     Precision,
     ProcessActivity,
@@ -106,6 +108,20 @@ class KeptBatch:
         """The threads that served the requests, and the threads that they waited for."""
         self._batch = batch
         self._compressed = b""
+        self._narrowed: KeptBatch | None = None
+
+    def with_only(self, requests: list[ObservedExchange]) -> KeptBatch:
+        """Return a batch with the same observations, in which only ``requests`` are to be analyzed.
+
+        Asking again for the same requests returns the same object, which can be a cache key.
+        """
+        if requests == self.requests:
+            return self
+        if self._narrowed is None or self._narrowed.requests != requests:
+            self._narrowed = narrowed = copy(self)
+            narrowed.requests, narrowed._narrowed = requests, None
+            narrowed._batch = replace(self._batch, requests=tuple(each.id for each in requests))
+        return self._narrowed
 
     def compress(self) -> None:
         """Compress the thread intervals and names to about a tenth of their size."""
@@ -115,6 +131,7 @@ class KeptBatch:
             threads = list(map(astuple, batch.intervals)), batch.thread_names
             self._compressed = zlib.compress(pickle.dumps(threads), level=1)
             self._batch = replace(batch, intervals=(), thread_names=())
+            self._narrowed = None
 
     def whole(self) -> RequestObservations:
         """Return the original batch, decompressing it if necessary."""

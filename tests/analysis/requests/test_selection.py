@@ -11,11 +11,17 @@ from kvtop.analysis.requests.attribution import (
     measured_requests,
     slowest_requests,
 )
-from kvtop.analysis.requests.selection import MIN_BATCHES, representative
+from kvtop.analysis.requests.selection import (
+    ENOUGH_COSTLY_REQUESTS,
+    MIN_BATCHES,
+    SLOWEST_OF_ROUTE,
+    representative,
+)
 from kvtop.model.events import KernelState
 from kvtop.model.state.run_state import RunState
-from tests.factories.observed import InState, observed
+from tests.factories.observed import Calling, InState, observed
 from tests.factories.run import make_state
+from tests.factories.server import POSTGRES
 
 USUAL = "GET /", 0.02, "200"
 
@@ -55,6 +61,19 @@ def test_the_slowest_of_a_common_kind_are_examined() -> None:
     slower = "GET /", 0.021, "200"
 
     assert examined(served(*([slower] + [USUAL] * 160) * 3)).count(slower) == 3
+
+
+def test_of_many_similar_requests_with_many_calls_only_enough_are_examined() -> None:
+    state = make_state()
+    for second in range(80):
+        seconds_per_call = 0.008 if second % 10 == 0 else 0.001
+        calls = [Calling(POSTGRES, InState(KernelState.RUNNING, seconds_per_call))] * 70
+        state.apply(observed("GET /", calls, second))
+
+    latencies = [round(seconds, 2) for _, seconds, _ in examined(state)]
+
+    assert latencies.count(0.56) == 8
+    assert 0 <= latencies.count(0.07) - ENOUGH_COSTLY_REQUESTS <= SLOWEST_OF_ROUTE
 
 
 def test_the_list_of_a_routes_slowest_requests_is_no_sample() -> None:
