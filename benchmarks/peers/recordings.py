@@ -18,7 +18,7 @@ from statistics import median
 from benchmarks.peers.race import TIME, Contender, race
 from benchmarks.peers.rows import compare
 from benchmarks.tables import Line
-from benchmarks.terminal_run import KVTOP, TerminalRun
+from benchmarks.terminal_run import KVTOP, SAMPLES_SHOWN, TerminalRun
 from kvtop.formats.recording.reader import Recording
 from kvtop.formats.recording.time_shift import shifted
 from kvtop.formats.recording.writer import RecordingWriter
@@ -55,7 +55,7 @@ def one_recording(rounds: int) -> Iterator[Line]:
             path = Path(directory, f"{seconds}.kvtop")
             stretch(_SHORT_RECORDING, path, seconds)
             parser, subject = _parser([path]), f"{seconds} s of a server"
-            yield _open(f"open {subject}", path, parser, rounds)
+            yield from _open(subject, path, parser, rounds)
             for name, arguments, result in (
                 ("flame", ["flame", path], "<svg"),
                 ("report", ["report", path, "-o", "-"], _HEADLINE),
@@ -82,13 +82,15 @@ def _parser(paths: Sequence[str | Path]) -> Contender:
     return Contender("Python parses the JSON", [sys.executable, "-I", "-c", _PARSE, *paths])
 
 
-def _open(case: str, path: Path, parser: Contender, rounds: int) -> Line:
-    """Return a row with the time until the dashboard shows the headline."""
-    ours, theirs = [], []
+def _open(subject: str, path: Path, parser: Contender, rounds: int) -> Iterator[Line]:
+    """Yield rows with the times until the dashboard shows the profile, and the headline."""
+    profile, headline, theirs = [], [], []
     for _ in range(rounds):
         with TerminalRun([*KVTOP, str(path)]) as run:
-            ours.append(run.wait_for(_HEADLINE))
+            profile.append(run.wait_for(SAMPLES_SHOWN))
+            headline.append(run.wait_for(_HEADLINE))
         started_at = time.monotonic()
         subprocess.run(parser.command, check=True)
         theirs.append(time.monotonic() - started_at)
-    return compare(case, [TIME], [median(ours)], parser.name, [median(theirs)])
+    for part, ours in (("first screen", profile), ("headline", headline)):
+        yield compare(f"{part} of {subject}", [TIME], [median(ours)], parser.name, [median(theirs)])

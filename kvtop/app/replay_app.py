@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import time
 from typing import ClassVar
 
@@ -12,9 +13,13 @@ from kvtop.model.events.trace import TraceView
 from kvtop.session.base import Session
 from kvtop.session.replay import ReplaySession
 from kvtop.widgets.keys import Key, Task
+from kvtop.widgets.toolkit.pane import Pane
 
 FRAME_SECONDS = 0.1
 _MAX_SECONDS_PER_FRAME = 1.0
+_SECONDS_TO_PAINT = 0.1
+"""The time that the first screen gets to reach the terminal, before the analysis blocks the UI."""
+
 REPLAY_KEYS = (
     Key(
         "comma full_stop",
@@ -61,8 +66,20 @@ class ReplayApp(KvtopApp):
     def on_mount(self) -> None:
         self._advanced_at = time.monotonic()
         self.set_interval(FRAME_SECONDS, self._play)
+        if self.replay.postpones_analysis:
+            self.call_after_refresh(self.set_timer, _SECONDS_TO_PAINT, self._analyze)
         if warning := self.replay.player.recording.warning:
             self.notify(warning, severity="warning", timeout=8, markup=False)
+
+    def _analyze(self) -> None:
+        self.replay.postpones_analysis = False
+        for screen in self.screen_stack:
+            for pane in screen.query(Pane):
+                pane.mark_outdated()
+        gc.disable()  # Nearly all objects of the analysis live as long as the UI.
+        self.tick()
+        gc.freeze()
+        gc.enable()
 
     def _play(self) -> None:
         now = time.monotonic()

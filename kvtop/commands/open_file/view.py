@@ -24,6 +24,10 @@ from kvtop.util.sanitize import safe_text
 if TYPE_CHECKING:
     from kvtop.app.view_app import ViewApp
 
+_MAX_SECONDS_OF_SHORT_RUN = 60.0
+"""A recording up to this length is analyzed before the dashboard opens, which takes about a second.
+A longer one first shows its profile and rates."""
+
 
 def replay(arguments: argparse.Namespace, config: Config) -> int:
     """Play a recording from the ``--start`` or ``--at`` time, or else show the whole run."""
@@ -49,8 +53,9 @@ def replay(arguments: argparse.Namespace, config: Config) -> int:
     async def prepare() -> None:
         with loading(recording):
             await session.start()
-            # Diagnose now, or the UI would start with a blank screen.
             if session.whole_run is not None:
+                session.postpones_analysis = session.recorded_seconds > _MAX_SECONDS_OF_SHORT_RUN
+                # Diagnose a short run now, or the UI would start with a blank screen.
                 session.diagnosis(WHOLE_RUN.limited_to(session.whole_run))
 
     return asyncio.run(show(session, prepare(), ReplayApp))

@@ -356,6 +356,10 @@ class Pane(LineWidget):
             self._update_error = report_survived(self.app, error)
         self.redraw()
 
+    def mark_outdated(self) -> None:
+        """Make the next `refresh_data` update the pane, even if its revision is the same."""
+        self._seen_revision = None
+
     @override
     def on_mount(self) -> None:
         self.refresh_data()

@@ -352,3 +352,22 @@ def test_a_recording_plays_only_if_a_start_is_given(
 
     assert main([str(file), *options]) == 0
     assert playing == [is_playing]
+
+
+async def test_a_postponed_analysis_ends_in_the_same_screen(tmp_path: Path) -> None:
+    screens = []
+    for postpones in (False, True):
+        app = await opened(RECORDINGS / "n-plus-one.kvtop", tmp_path, start=inf)
+        session = app.replay
+        session.postpones_analysis = postpones
+        if postpones:
+            scope = app.shown.scope
+            assert not session.diagnosis(scope).shown
+            assert session.traffic(scope).total.rate and not session.traffic(scope).requests
+        async with app.run_test(size=SIZE) as pilot:
+            while session.postpones_analysis:
+                await pilot.pause(0.05)
+            screens.append(await shown(pilot))
+
+    assert "N+1" in screens[0]
+    assert screens[1] == screens[0]
