@@ -12,9 +12,10 @@ Weights are samples, unless a comment says otherwise: ``# weights in ns, from 99
 from __future__ import annotations
 
 import re
-from collections import defaultdict
-from collections.abc import Iterable, Mapping
-from itertools import pairwise
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from functools import cache, partial
+from itertools import filterfalse, pairwise
 from math import isfinite
 
 from kvtop.formats.detect import AUSTIN_FULL_METRICS, FOLDED_WEIGHT
@@ -47,9 +48,10 @@ _TIME_HEADER = re.compile(
     rf"^# weights in ({'|'.join(NANOSECONDS_PER_UNIT)})(?:, from (\d{{1,15}}) samples)?\r?$",
     re.MULTILINE,
 )
-# A weight whose comma cannot be a thousands separator.
-_DECIMAL_COMMA_LINE = re.compile(r"^.+[ \t](0,\d+|\d+,(?!\d{3}$)\d+|\d{4,},\d+)$", re.MULTILINE)
-_WEIGHT_WITH_COMMA = re.compile(r"(?<=[ \t])(\d+),(\d+)$", re.MULTILINE)
+_HEADER_STARTS = "# weights in ", "# mode: "
+_MAX_PLAIN_DIGITS = 20
+_ONE_COMMA = re.compile(r"\d{1,100},\d{1,100}")
+_THOUSANDS = re.compile(r"(?!0,)\d{1,3},\d{3}")
 _SEPARATOR_OR_PART_OF_NAME = re.compile(
     r"(?<![^;])L[\w/$]++;(?=::)"  # a Java class in a perf map: Lorg/acme/Parser;::next
     r"|\([\[BCDFIJSZ]*+L[\w/$\[;]*+\)"  # a JVM signature: (Ljava/lang/String;I)
@@ -59,8 +61,8 @@ _SEPARATOR_OR_PART_OF_NAME = re.compile(
 )
 """Matches either a frame separator or a piece of a function name that contains a semicolon. bcc and
 other tools do not escape semicolons in names."""
-_MAY_HAVE_SEMICOLON_IN_NAME = re.compile(r";::|; \d|[()][\[BCDFIJSZ]*+L")
-_DIFF_LINE = re.compile(r"(?P<stack>.+)(?P<before> \d+(\.\d+)?)(?P<after> \d+(\.\d+)?)\s*")
+_MAY_BE_PIECE_OF_NAME = re.compile(r"^::|^ \d|[()][\[BCDFIJSZ]*+L")
+_DIFF_LINE = re.compile(r"(?P<stack>.+)(?P<before> \d+([.,]\d+)?)(?P<after> \d+([.,]\d+)?)\s*")
 
 
 def write_folded(
@@ -164,47 +166,92 @@ def _escape(name: str) -> str:
     return name.replace(";", ":")
 
 
+class FoldedLines:
+    """The lines of a file, which can be iterated once. The headers are noted on the way."""
+
+    def __init__(self, lines: Iterable[str]) -> None:
+        self._lines = lines
+        self._headers: list[str] = []
+        self.count = 0
+        """The number of lines so far, without blank lines at the end."""
+
+    def __iter__(self) -> Iterator[str]:
+        for number, raw_line in enumerate(self._lines, 1):
+            # After "cat a.folded b.folded", each file's byte order mark is at the start of a line.
+            line = raw_line.removeprefix("\ufeff")
+            if number == 1 or line.startswith(_HEADER_STARTS):
+                self._headers.append(line)
+            if line and not line.isspace():
+                self.count = number
+            yield line
+
+    @property
+    def header(self) -> str:
+        """The part of the file so far that `unit_of` and `sample_count_of` need."""
+        return "".join(f"{line}\n" for line in self._headers)
+
+
 def read_folded(
     lines: Iterable[str], table: StackTable, errors: list[str] | None = None
 ) -> dict[int, float]:
-    """Parse folded lines into weights by stack ID.
+    """Parse folded lines into weights by stack ID. No line is kept in memory.
 
     Blank lines and comments are skipped. Any other line without a weight raises ValueError, unless
     ``errors`` is given: then the message is appended to it, and the line is skipped.
     """
     counts: dict[int, float] = {}
-    frame_ids: dict[str, int] = {}
-    # Some profilers write one line per sample, so most lines are repeats.
-    parsed_lines: dict[str, tuple[int, float]] = {}
-    for number, raw_line in enumerate(lines, 1):
-        if (parsed := parsed_lines.get(raw_line)) is not None:
-            counts[parsed[0]] += parsed[1]
+    frame_ids = _FrameIds(table)
+    with_comma = Counter[tuple[int, str]]()
+    for number, line in enumerate(lines, 1):
+        path, _, word = line.rpartition(" ")
+        weight: float | None
+        if word.isdecimal() and len(word) <= _MAX_PLAIN_DIGITS and not line.startswith("#"):
+            weight = int(word)
+        elif _is_blank_or_comment(line):
             continue
-        line = raw_line.rstrip("\r\n")
-        if _is_blank_or_comment(line):
-            continue
-        path, weight = _split_weight(line)
-        if weight is None:
-            if not line.startswith("#"):
-                _report(f"line {number} does not end in a weight: {safe_text(line, 80)}", errors)
-            continue
-        names = _split_frames(path)
-        try:
-            frames = [frame_ids[name] for name in names]
-        except KeyError:
-            for name in names:
-                if name not in frame_ids:
-                    frame_ids[name] = parse_frame(name, table)
-            frames = [frame_ids[name] for name in names]
-        stack = table.stack_id(frames)
+        else:
+            path, word = _split_weight(line)
+            if _ONE_COMMA.fullmatch(word):
+                stack = table.stack_id(frame_ids.of(path))
+                counts.setdefault(stack, 0)
+                with_comma[stack, word] += 1
+                continue
+            if (weight := _parse_weight(word)) is None:
+                if not line.startswith("#"):
+                    text = safe_text(line.rstrip("\r\n"), 80)
+                    _report(f"line {number} does not end in a weight: {text}", errors)
+                continue
+        stack = table.stack_id(frame_ids.of(path))
         counts[stack] = counts.get(stack, 0) + weight
-        parsed_lines[raw_line] = stack, weight
+    # Tools write decimal commas in some locales. Only the whole file tells what 1,234 means.
+    is_decimal = not all(_THOUSANDS.fullmatch(word) for _, word in with_comma)
+    for (stack, word), repeats in with_comma.items():
+        weight = float(word.replace(",", ".")) if is_decimal else int(word.replace(",", ""))
+        counts[stack] += repeats * weight
     return counts
 
 
+class _FrameIds:
+    """Turns the path of a folded line into frame IDs."""
+
+    def __init__(self, table: StackTable) -> None:
+        self._by_name = cache(partial(parse_frame, table=table))
+        self._by_plain_name: dict[str, int] = {}
+        """Only the names that cannot be a piece of a longer name with a semicolon."""
+
+    def of(self, path: str) -> list[int]:
+        names = path.split(";")
+        try:
+            return list(map(self._by_plain_name.__getitem__, names))
+        except KeyError:
+            new_names = list(filterfalse(self._by_plain_name.__contains__, names))
+        if any(map(_MAY_BE_PIECE_OF_NAME.search, new_names)):
+            return list(map(self._by_name, _split_frames(path)))
+        self._by_plain_name |= zip(new_names, map(self._by_name, new_names), strict=True)
+        return list(map(self._by_plain_name.__getitem__, names))
+
+
 def _split_frames(path: str) -> list[str]:
-    if _MAY_HAVE_SEMICOLON_IN_NAME.search(path) is None:
-        return path.split(";")  # A plain split is several times faster.
     matches = _SEPARATOR_OR_PART_OF_NAME.finditer(path)
     separators = [match.start() for match in matches if match["separator"]]
     return [path[start + 1 : end] for start, end in pairwise([-1, *separators, len(path)])]
@@ -217,15 +264,18 @@ def parse_frame(name: str, table: StackTable) -> int:
         return table.intern(javascript_frame(source["name"], source["file"], int(source["line"])))
     if unsymbolized := _UNSYMBOLIZED_FRAME.fullmatch(name):
         return table.frame_id(*unsymbolized.groups())
-    if source is None or not language_of_file(source["file"]).is_managed:
+    # The file of a Python script need not have a suffix.
+    if not source or not (
+        source["name"] == "<module>" or language_of_file(source["file"]).is_managed
+    ):
         return table.frame_id(strip_clone_suffix(name), "")
     return table.intern(managed_frame(source["name"], source["file"], int(source["line"] or 0)))
 
 
-def split_difference(lines: list[str]) -> tuple[list[str], list[str]] | None:
+def split_difference(lines: Iterable[str]) -> tuple[list[str], list[str]] | None:
     """Split ``stack before after`` lines into two lists of folded lines: (before, after).
 
-    Return None unless every line has that form.
+    Return None at the first line that lacks that form.
     """
     matches = []
     for line in lines:
@@ -241,13 +291,6 @@ def split_difference(lines: list[str]) -> tuple[list[str], list[str]] | None:
     before = [match["stack"] + match["before"] for match in matches]
     after = [match["stack"] + match["after"] for match in matches]
     return before, after
-
-
-def with_decimal_points(text: str) -> str:
-    """Replace decimal commas in weights, which tools write in some locales."""
-    if _DECIMAL_COMMA_LINE.search(text) is None:
-        return text
-    return _WEIGHT_WITH_COMMA.sub(r"\1.\2", text)
 
 
 def unit_of(text: str) -> str:
@@ -275,11 +318,11 @@ def _is_blank_or_comment(line: str) -> bool:
     return not line.strip() or (line.startswith("# ") and ";" not in line)
 
 
-def _split_weight(line: str) -> tuple[str, float | None]:
+def _split_weight(line: str) -> tuple[str, str]:
     path, _, last_word = line.rstrip().rpartition(" ")
     if "\t" in last_word:
         path, _, last_word = line.rstrip().rpartition("\t")
-    return path, _parse_weight(last_word)
+    return path, last_word
 
 
 def _parse_weight(text: str) -> float | None:

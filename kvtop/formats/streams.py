@@ -8,16 +8,16 @@ from __future__ import annotations
 
 import io
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from typing import IO, cast
 
 from kvtop.util import budget
-from kvtop.util.bounded_decoders import LimitError, gunzip
+from kvtop.util.bounded_decoders import LimitError, check_line_length, gunzip
 from kvtop.util.text_files import as_text
 
 MAX_BYTES_IN_MEMORY = 1 << 30
-"""The size limit of input that is read all at once: folded stacks, speedscope and pprof. Parsing
-takes several times as much memory."""
+"""The size limit of input that is read all at once: speedscope, pprof, and folded stacks with two
+weights. Parsing takes several times as much memory."""
 MAX_GZIP_RATIO = 500
 """The highest accepted compression ratio of a profile. perf's text of a deep recursion reaches 200
 to 400, because each sample repeats the one before. Only much shorter repetitions compress better.
@@ -39,6 +39,26 @@ def _check_fits_in_memory(size: int) -> None:
     if size > budget.input_limit(MAX_BYTES_IN_MEMORY):
         limit = f"{MAX_BYTES_IN_MEMORY >> 20:,} MB"
         raise LimitError(f"it has more than {limit}, the limit for its format; {_ADVICE}")
+
+
+def lines_of(text: IO[str]) -> Iterator[str]:
+    """Yield the lines of a text without their line breaks. Raises LimitError for a huge line."""
+    rest = ""
+    while chunk := text.read(_CHUNK_BYTES):
+        lines = chunk.split("\n")
+        lines[0] = rest + lines[0]
+        rest = lines.pop()
+        check_line_length(len(rest))
+        yield from lines
+    yield rest
+
+
+def fitting_in_memory(lines: Iterable[str]) -> Iterator[str]:
+    """Yield lines that the caller keeps. Raises LimitError after `MAX_BYTES_IN_MEMORY`."""
+    size = 0
+    for line in lines:
+        _check_fits_in_memory(size := size + len(line))
+        yield line
 
 
 def gunzipped(head: bytes, file: IO[bytes]) -> IO[bytes]:

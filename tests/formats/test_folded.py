@@ -107,7 +107,7 @@ def test_fractions_are_kept() -> None:
     assert symbols(table, counts) == {("a", "b"): 0.75, ("c",): 2}
 
 
-@pytest.mark.parametrize("weight", ["nan", "inf", "1e999", "9" * 5000, "1,2", "x"])
+@pytest.mark.parametrize("weight", ["nan", "inf", "1e999", "9" * 5000, "1,2,3,4", "x"])
 def test_an_invalid_weight_is_rejected(weight: str) -> None:
     with pytest.raises(ValueError, match="line 1"):
         read_folded([f"a {weight}"], StackTable())
@@ -118,6 +118,13 @@ def test_only_lines_with_two_weights_are_split_into_sides() -> None:
     assert split_difference(lines) == (["a;b 10", "a;c 1.5"], ["a;b 20", "a;c 0"])
     assert split_difference([*lines, "a;d 3"]) is None
     assert split_difference(["CPU 0 12"]) is None
+
+
+def test_the_top_level_of_a_script_without_a_suffix_is_python() -> None:
+    table = StackTable()
+    (stack,) = read_folded(["<module> (/venv/bin/datasette:8) 5"], table)
+    (frame,) = table.resolved(stack)
+    assert (frame.kind, frame.file) == (FrameKind.MANAGED, "/venv/bin/datasette")
 
 
 def test_a_tab_can_separate_the_weight() -> None:

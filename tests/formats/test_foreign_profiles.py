@@ -169,6 +169,11 @@ CASES: dict[str, tuple[bytes, list[Stack], str]] = {
     "thousands separators": (b"a;b 12,345\na;c +5 \n", [("a;b", 12345), ("a;c", 5)], "samples"),
     "weights below 1": (b"a;b .5\na;c 1.5\n", [("a;b", 0.5), ("a;c", 1.5)], "samples/1000"),
     "decimal commas": (b"a;b 1,5\na;c 12,375\n", [("a;b", 1.5), ("a;c", 12.375)], "samples/1000"),
+    "a late decimal comma": (
+        b"a;b 1,500\n" + b"\n" * 2**20 + b"a;d 0,5\n",
+        [("a;b", 1.5), ("a;d", 0.5)],
+        "samples/1000",
+    ),
     "names like markup": (
         b"<svg::Canvas as Draw>::draw;b 3\n{{closure}};b 1\n",
         [("<svg::Canvas as Draw>::draw;b", 3), ("{{closure}};b", 1)],
