@@ -24,7 +24,7 @@ from array import array
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from itertools import islice
 from typing import NamedTuple
 
@@ -35,6 +35,7 @@ from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.languages.go import GO
 from kvtop.model.profile.source_calls import valid_line
 from kvtop.symbols.elf import ElfError, ElfFile, ElfSection, read_object, string_at
+from kvtop.util.bounded_dict import BoundedDict
 from kvtop.util.sanitize import safe_name, safe_text
 from kvtop.util.token_bucket import TokenBucket
 
@@ -69,6 +70,7 @@ _SHORT_PC_VALUE_TABLE_BYTES = 512
 """Bytes of a pc-value table to decode while the CPU budget is exhausted. Most tables are
 shorter."""
 _MAX_DECODED_PC_VALUES = 1 << 19  # 8 MB for each program
+_MAX_CACHED_FUNCTIONS = 4096
 _MAX_INLINING_DEPTH = 32
 _MAX_LINE = 1 << 30
 _MAX_FUNCTIONS_SEARCHED_FOR_TREES = 2000
@@ -154,11 +156,13 @@ class _PcValues:
         cpu_before = time.thread_time()
         size = _MAX_PC_VALUE_TABLE_BYTES if may_be_long else _SHORT_PC_VALUE_TABLE_BYTES
         for pair in _PC_VALUE.finditer(data, start, start + size):
-            change = _decode_varint(pair[1])
+            # Most varints have one byte.
+            encoded = pair[0]
+            change, length = encoded if len(encoded) == 2 else map(_decode_varint, pair.groups())
             if not change and values:
                 break
             value += ~(change >> 1) if change & 1 else change >> 1
-            end += _decode_varint(pair[2]) * instruction_size
+            end += length * instruction_size
             ends.append(end)
             values.append(value)
         if may_be_long:
@@ -171,12 +175,13 @@ class _PcValues:
 
 
 def _decode_varint(encoded: bytes) -> int:
-    if len(encoded) == 1:
-        return encoded[0]
-    return sum((byte & 0x7F) << 7 * position for position, byte in enumerate(encoded))
+    value = 0
+    for byte in reversed(encoded):
+        value = value << 7 | byte & 0x7F
+    return value
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class GoTable:
     """The function table of one binary. Every offset is relative to the start of ``data``.
 
@@ -200,6 +205,9 @@ class GoTable:
     funcdata: bytes = b""
     """The symbol ``go:func.*``, which has the inline trees. Empty if it was not found."""
     _pc_values: _PcValues = field(default_factory=_PcValues, init=False)
+    _functions: BoundedDict[int, _Function | None] = field(
+        default_factory=lambda: BoundedDict(_MAX_CACHED_FUNCTIONS), init=False
+    )
 
     def name(self, address: int) -> str | None:
         """Return the function that contains an address, or None."""
@@ -212,7 +220,7 @@ class GoTable:
     def function_start(self, address: int) -> int | None:
         """Return the address of the function that contains an address, or None."""
         index = self._index_of(address)
-        return None if index is None else self.base + self._start_of(index)
+        return None if index is None else self.base + self._starts[index]
 
     def frame_size(self, address: int) -> int | None:
         """Return by how many bytes a function has moved the stack pointer at an address."""
@@ -290,7 +298,9 @@ class GoTable:
 
     def _function_at(self, address: int) -> _Function | None:
         index = self._index_of(address)
-        return None if index is None else self._function(index)
+        if index is not None and index not in self._functions:
+            self._functions[index] = self._function(index)
+        return None if index is None else self._functions.get(index)
 
     def _function(self, index: int) -> _Function | None:
         record = self._record_of(index)
@@ -307,22 +317,24 @@ class GoTable:
         return function._replace(pcinline=pcinline, inline_tree=tree)
 
     def _index_of(self, address: int) -> int | None:
-        target = address - self.base
+        target, starts = address - self.base, self._starts
         # After the last function, there is one more address: the end of the code.
-        if not self._start_of(0) <= target < self._start_of(self.count):
+        if not starts[0] <= target < starts[self.count]:
             return None
-        return bisect_right(range(self.count), target, lo=1, key=self._start_of) - 1
+        return bisect_right(starts, target, 1, self.count) - 1
 
-    def _entry_at(self, index: int) -> tuple[int, int]:
-        offset = self.functab_offset + index * self.entry.size
-        start, record = self.entry.unpack_from(self.data, offset)
-        return start, record
+    @cached_property
+    def _functab(self) -> memoryview:
+        """The numbers in functab. Addresses and offsets of records alternate."""
+        entries = memoryview(self.data)[self.functab_offset :][: (self.count + 1) * self.entry.size]
+        return entries.cast("I") if self.entry is _RELATIVE_ENTRY else entries.cast("Q")
 
-    def _start_of(self, index: int) -> int:
-        return self._entry_at(index)[0]
+    @cached_property
+    def _starts(self) -> memoryview:
+        return self._functab[::2]
 
     def _record_of(self, index: int) -> int:
-        return self.records_offset + self._entry_at(index)[1]
+        return self.records_offset + self._functab[2 * index + 1]
 
     def _name_at(self, offset: int) -> str:
         return string_at(self.data, self.names_offset + offset)
@@ -428,8 +440,7 @@ def go_frames(
     """Convert the result of `GoTable.locations` to stack frames. ``path`` is the Go program."""
     return [
         Frame(
-            safe_name(name),
-            safe_text(dependency_module(pid, path, name) or object_name.rpartition("/")[2]),
+            *_names_to_show(pid, path, name, object_name),
             FrameKind.NATIVE,
             safe_text(file),
             valid_line(line),
@@ -438,6 +449,12 @@ def go_frames(
         )
         for depth, (name, file, line) in enumerate(locations)
     ]
+
+
+@lru_cache(maxsize=4096)
+def _names_to_show(pid: int, path: str, function: str, object_name: str) -> tuple[str, str]:
+    module = dependency_module(pid, path, function)
+    return safe_name(function), safe_text(module or object_name.rpartition("/")[2])
 
 
 def dependency_module(pid: int, path: str, symbol: str) -> str:

@@ -152,6 +152,9 @@ class ApplicationFinder:
 
 def find_application(profile: Profile) -> None:
     """Tell the table of a profile that has no run, such as a file, what the application is."""
+    functions = {frame.function for frame in map(profile.table.frame, profile.frame_ids)}
+    if not any(map(_begins_program, functions)):
+        return  # A file has no command line, so nothing else shows what was launched.
     finder, evidence_of = ApplicationFinder(profile.table), profile.table.cached(_evidence)
     stacks = sorted(
         (bool(evidence.user_files), thread.pid, stack, abs(count))
@@ -218,16 +221,21 @@ def _clue(table: StackTable, frame_id: int) -> _Clue | None:
     if not frame.language:
         return None
     language, package = language_of(frame), package_of(frame)
-    starts = frame in language.launchers or frame in language.main_loaders
-    starts = starts or (package is not None and frame in language.main_functions)
     is_binary = language is PYTHON and frame.is_compiled
     return _Clue(
         package,
         Package(PYTHON.name, frame.symbol.partition(".")[0]) if is_binary else None,
         frame.file.rpartition("/")[2] if _is_users(frame) else "",
-        frame if starts else None,
+        frame if _begins_program(frame) else None,
         frame in language.imports,
     )
+
+
+def _begins_program(frame: Frame) -> bool:
+    language = language_of(frame)
+    if frame in language.launchers or frame in language.main_loaders:
+        return True
+    return frame in language.main_functions and package_of(frame) is not None
 
 
 def _is_users(frame: Frame) -> bool:
