@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvtop.linux import gateway
-from kvtop.linux.subprocesses import running_children
+from kvtop.linux.running_children import running_children
 from kvtop.util.demangler import DEMANGLER
 
 

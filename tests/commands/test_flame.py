@@ -20,6 +20,7 @@ from kvtop.formats.write import OutputFormat, render
 from kvtop.linux.permissions import call_graph_options
 from tests.collectors.helpers import kvtop
 from tests.environment import needs_perf
+from tests.factories.perf_data import perf_data
 from tests.formats.svg_reader import open_written
 from tests.formats.test_perf_text import FRAMES, HEADS
 
@@ -235,3 +236,18 @@ def test_samples_of_a_clock_are_compared_with_times(tmp_path: Path) -> None:
     out = str(tmp_path / "two.pb.gz")
     assert main(["flame", str(timed), "--count-name", "ms", "-o", out]) == 0
     assert main(["diff", str(sampled), out]) == 0
+
+
+@pytest.mark.parametrize(
+    "data", [FOLDED.encode(), pytest.param(perf_data(), marks=needs_perf)], ids=["folded", "perf"]
+)
+def test_a_small_file_does_not_wait_for_imports_that_it_does_not_need(
+    data: bytes, tmp_path: Path
+) -> None:
+    (tmp_path / "in").write_bytes(data)
+    command = sys.executable, "-X", "importtime", "-m", "kvtop", "flame", tmp_path / "in"
+
+    imports = subprocess.run(command, capture_output=True, text=True, check=True).stderr.split()
+
+    assert "kvtop.formats.svg.write" in imports
+    assert not {"asyncio", "google.protobuf", "kvtop.model.state.run_state"} & set(imports)

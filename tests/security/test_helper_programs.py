@@ -25,6 +25,7 @@ from kvtop.collectors.runtime_sampler.collector import RuntimeDriver
 from kvtop.linux import subprocesses
 from kvtop.linux.credentials import CAP_SYS_PTRACE, NOBODY
 from kvtop.linux.procfs import proc_link, proc_text
+from kvtop.linux.running_children import running_children
 from kvtop.model.events import ON_CPU, WALL_CLOCK
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.stacks import StackTable
@@ -168,13 +169,13 @@ def work(sandbox: Sandbox) -> CodeAddress:
 def helper_of(reader: DwarfReader | None, work: CodeAddress) -> Iterator[psutil.Process]:
     """Check that a reader finds the line of ``work``, and yield its idle helper."""
     assert reader is not None
-    others = subprocesses.running_children()
+    others = running_children()
     with closing(reader):
         reader.ask([work.address])
         reader.wait(60)
         (call,) = reader.take_answers()[work.address]
         assert (Path(call.file).name, call.line) == ("busy.c", 4)
-        (pid,) = subprocesses.running_children() - others
+        (pid,) = running_children() - others
         yield psutil.Process(pid)
 
 

@@ -1,20 +1,26 @@
-"""Reads what a perf.data file says about the machine and the perf that recorded it.
+"""Reads the header of a perf.data file: its events, where its records are, and its features.
 
-These facts are *features*, each with a number (tools/perf/Documentation/perf.data-file-format.txt).
+A *feature* is a fact about the machine or the perf that recorded the file, and has a number
+(tools/perf/Documentation/perf.data-file-format.txt).
 A file has them after its data, and a piped recording has them among its first records.
 """
 
 from __future__ import annotations
 
 import struct
+from collections.abc import Iterator
 from contextlib import suppress
 from enum import IntEnum
-from typing import IO
+from typing import IO, NamedTuple
 
-from kvtop.collectors.perf.pipe import HEADER_FEATURE, PIPE_HEADER
+from kvtop.collectors.perf.pipe import HEAD, HEADER_ATTR, HEADER_FEATURE, MAGIC, PIPE_HEADER
 
-FILE_HEADER = struct.Struct("=8xQ24xQQ")
-"""From struct perf_file_header (tools/perf/util/header.h): size, data.offset and data.size."""
+_FILE_HEADER = struct.Struct("=8s6Q")
+"""The start of struct perf_file_header (tools/perf/util/header.h): magic, size, attr_size, and the
+offset and size of the sections with the event attributes and with the data."""
+_DATA_SECTION_OFFSET = 40
+_MAX_ATTR_BYTES = 16 << 20
+"""Size limit for the attributes of all events, together with their IDs."""
 RECORD_HEADER = struct.Struct("=I2xH")
 """From struct perf_event_header (linux/perf_event.h): type and size."""
 _FEATURE_BITS_OFFSET = 72
@@ -34,19 +40,63 @@ class Feature(IntEnum):
     PERF_VERSION = 5
 
 
+class DataSection(NamedTuple):
+    """The part of a file that has the records."""
+
+    offset: int
+    size: int
+
+    @classmethod
+    def of(cls, file: IO[bytes]) -> DataSection | None:
+        """Read it from the header. Return None for a piped recording, or an unknown header."""
+        file.seek(0)
+        header = file.read(_FILE_HEADER.size)
+        if len(header) < _FILE_HEADER.size:
+            return None
+        magic, header_size, *_, offset, size = _FILE_HEADER.unpack(header)
+        return cls(offset, size) if magic == MAGIC and header_size > len(PIPE_HEADER) else None
+
+    @property
+    def end(self) -> int:
+        """The offset after the last record."""
+        return self.offset + self.size
+
+    def write_to(self, file: IO[bytes]) -> None:
+        """Make a file's header refer to this section."""
+        file.seek(_DATA_SECTION_OFFSET)
+        file.write(_SECTION.pack(*self))
+
+
+def read_attr_records(file: IO[bytes]) -> Iterator[bytes]:
+    """Yield the events of a file that has a `DataSection`, as the records of a piped recording.
+
+    Raises ValueError, OverflowError, OSError or struct.error if the header is damaged.
+    """
+    file.seek(0)
+    _, _, entry_size, start, size, _, _ = _FILE_HEADER.unpack(file.read(_FILE_HEADER.size))
+    for offset in range(start, start + size, entry_size):
+        file.seek(offset + entry_size - _SECTION.size)
+        ids_offset, ids_size = _SECTION.unpack(file.read(_SECTION.size))
+        size += ids_size
+        if max(size, entry_size) > _MAX_ATTR_BYTES or entry_size < _SECTION.size:
+            raise ValueError("the events are damaged")
+        file.seek(offset)
+        attr = file.read(entry_size - _SECTION.size)
+        file.seek(ids_offset)
+        yield HEAD.pack(HEADER_ATTR, 0, 0) + attr + file.read(ids_size)
+
+
 def read_feature(file: IO[bytes], feature: Feature) -> bytes:
     """Return the beginning of a feature's data. It is empty if it is missing or damaged."""
     with suppress(OSError, OverflowError, ValueError, IndexError, struct.error):
-        file.seek(0)
-        header = file.read(_FEATURE_BITS_OFFSET + 1)
-        header_size, data_offset, data_size = FILE_HEADER.unpack_from(header)
-        if header_size <= len(PIPE_HEADER):
+        if (data := DataSection.of(file)) is None:
             return _piped_feature(file, feature)
-        present = header[_FEATURE_BITS_OFFSET]
+        file.seek(_FEATURE_BITS_OFFSET)
+        present = file.read(1)[0]
         if present >> feature & 1:
             # Each feature has a section, and their table follows the data.
             earlier = present & (1 << feature) - 1
-            file.seek(data_offset + data_size + earlier.bit_count() * _SECTION.size)
+            file.seek(data.end + earlier.bit_count() * _SECTION.size)
             offset, size = _SECTION.unpack(file.read(_SECTION.size))
             file.seek(offset)
             return file.read(min(size, _MAX_FEATURE_BYTES))

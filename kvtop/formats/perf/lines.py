@@ -39,6 +39,8 @@ class SampleHeader(Struct, frozen=True):
 _TIMED_HEADER = re.compile(
     rb"(?P<thread>(?:.*?\s)?)(?P<time>\d{1,12}\.\d{1,12}):(?P<others>(?: .*)?)"
 )
+_END_OF_TIME = re.compile(rb":(?<=\d:)")
+"""Rules out most frames, ten times as fast as `_TIMED_HEADER` does."""
 _AFTER_TIME = re.compile(
     rb"\s*(?:(?P<period>\d{1,20})(?: +|$))?(?:(?P<event>[^\s:].*?):(?= |$))?(?P<rest>.*)"
 )
@@ -47,7 +49,7 @@ _PERIOD_AND_FRAME = re.compile(rb"\s*(\d{1,20})( {2,}[0-9a-f]{1,16} \S.*)")
 
 def has_time(line: bytes) -> bool:
     """Return whether a line contains a sample's timestamp."""
-    return _TIMED_HEADER.fullmatch(line) is not None
+    return _END_OF_TIME.search(line) is not None and _TIMED_HEADER.fullmatch(line) is not None
 
 
 def parse_timed_header(line: bytes, has_tids: bool) -> SampleHeader | None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Collection, Iterable, Sequence
 from math import inf
-from operator import attrgetter
+from operator import attrgetter, mul
 
 from msgspec import Struct, field
 
@@ -25,9 +25,6 @@ _MIN_PERIOD_EVENNESS = 0.5
 """The user is warned if Jain's fairness index of the sample periods is below this value. Counting
 samples then gives a clearly different profile than counting events.
 """
-
-_StackOfThread = tuple[str, int, int, int]
-"""A thread's name, PID and TID, and a stack ID."""
 
 
 class EventTotals(Struct):
@@ -115,14 +112,15 @@ class PerfSamples:
                 self._count(selected)
 
     def _count(self, samples: Sequence[StackSample]) -> None:
-        times = [sample.time for sample in samples]
-        self._first_time = min(self._first_time, *times)
-        self._last_time = max(self._last_time, *times)
-        has_timestamps = max(times) > 0
-        if self._sink is not None and has_timestamps:
+        times = list(map(attrgetter("time"), samples))
+        self._first_time = min(self._first_time, min(times))
+        self._last_time = max(self._last_time, latest := max(times))
+        if self._sink is not None and latest > 0:
             self._sink(list(samples))
-        for event in dict.fromkeys(sample.event for sample in samples):
-            self._aggregate(event, [sample for sample in samples if sample.event == event])
+        events = dict.fromkeys(map(attrgetter("event"), samples))
+        for event in events:
+            of_event = samples if len(events) == 1 else [s for s in samples if s.event == event]
+            self._aggregate(event, of_event)
 
     def choose_event(self, recorded_first: str = "") -> tuple[str, EventTotals]:
         """Return the event to show, and its totals.
@@ -177,21 +175,27 @@ class PerfSamples:
 
     def _aggregate(self, event: str, samples: Sequence[StackSample]) -> None:
         totals = self.events.setdefault(event, EventTotals())
-        periods = [sample.period for sample in samples]
+        periods = list(map(attrgetter("period"), samples))
         totals.samples += len(samples)
         totals.period_sum += sum(periods)
-        totals.period_square_sum += sum(period * period for period in periods)
-        keys = list(map(attrgetter("comm", "pid", "tid", "stack"), samples))
-        counts, period_sums = Counter(keys), Counter[_StackOfThread]()
-        for key, period in zip(keys, periods, strict=True):
-            period_sums[key] += period
-        if self._weighs_by_period(event):
-            _add_weights(totals.counts_by_thread, period_sums)
-            if is_clock_event(event):
-                _add_weights(totals.samples_by_thread, counts)
+        totals.period_square_sum += sum(map(mul, periods, periods))
+        # Counting is several times faster than adding, and a timer's samples have equal periods.
+        equal_samples = Counter(map(attrgetter("pid", "tid", "comm", "stack", "period"), samples))
+        if not self._weighs_by_period(event):
+            counts, period_sums = totals.counts_by_thread, totals.periods_by_thread
+        elif is_clock_event(event):
+            counts, period_sums = totals.samples_by_thread, totals.counts_by_thread
         else:
-            _add_weights(totals.counts_by_thread, counts)
-            _add_weights(totals.periods_by_thread, period_sums)
+            counts, period_sums = {}, totals.counts_by_thread
+        threads: dict[tuple[int, int, str], tuple[dict[int, int], dict[int, int]]] = {}
+        for (pid, tid, comm, stack, period), number in equal_samples.items():
+            if (thread := threads.get((pid, tid, comm))) is None:
+                origin = Origin(pid, tid, comm)
+                thread = counts.setdefault(origin, {}), period_sums.setdefault(origin, {})
+                threads[pid, tid, comm] = thread
+            count_by_stack, period_by_stack = thread
+            count_by_stack[stack] = count_by_stack.get(stack, 0) + number
+            period_by_stack[stack] = period_by_stack.get(stack, 0) + number * period
 
     def _first_event_of_pmu(self, wanted: str) -> str | None:
         """Find an event by the name of its PMU alone, such as ``cpu_atom`` or ``ibs_op``."""
@@ -213,12 +217,6 @@ class PerfSamples:
         if self._weighs_by_period(event):
             return False
         return 0 < self.events[event].period_evenness < _MIN_PERIOD_EVENNESS
-
-
-def _add_weights(totals: CountsByThread, weights: Counter[_StackOfThread]) -> None:
-    for (comm, pid, tid, stack), weight in weights.items():
-        counts = totals.setdefault(Origin(pid, tid, comm), {})
-        counts[stack] = counts.get(stack, 0) + weight
 
 
 def find_event(wanted: str, events: Collection[str]) -> str | None:

@@ -24,7 +24,7 @@ import msgspec
 
 from kvtop.linux import gateway
 from kvtop.linux.credentials import NOBODY
-from kvtop.linux.subprocesses import helper_process
+from kvtop.linux.running_children import helper_process
 from kvtop.model.events import SourceCall
 from kvtop.model.profile.demangle import demangle
 from kvtop.model.profile.source_calls import MAX_CALLS_PER_ADDRESS, valid_line

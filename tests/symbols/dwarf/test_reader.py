@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.linux.subprocesses import running_children
+from kvtop.linux.running_children import running_children
 from kvtop.symbols.dwarf import reader
 from kvtop.symbols.dwarf.memory import MIN_SHARE_BYTES, MemoryBudget
 from kvtop.symbols.dwarf.reader import DwarfReader

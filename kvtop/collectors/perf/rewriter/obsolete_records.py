@@ -34,7 +34,7 @@ def find_obsolete(old: Sequence[Record], recent: Sequence[Record]) -> Iterator[R
     for record in old:
         match record.type:
             case pipe.FORK | pipe.EXIT | pipe.COMM:
-                is_obsolete = _tid_of(record) in ended
+                is_obsolete = pipe.record_tid(record) in ended
             case pipe.MMAP2:
                 is_obsolete = pipe.record_pid(record.data) in ended or _is_anonymous_data(record)
             case pipe.KSYMBOL:
@@ -62,7 +62,7 @@ def _needed_by_others(ended: set[int], records: Sequence[Record]) -> set[int]:
         needs[tid].update((pid, parent_pid, parent_tid))
     for record in records:
         if record.type == pipe.COMM:
-            needs[_tid_of(record)].add(pipe.record_pid(record.data))
+            needs[pipe.record_tid(record)].add(pipe.record_pid(record.data))
     needed: set[int] = set()
     unvisited = list(needs.keys() - ended)
     while unvisited:
@@ -76,11 +76,6 @@ def _tasks(records: Sequence[Record], kind: int) -> Iterator[tuple[int, ...]]:
     for record in records:
         if record.type == kind and len(record.data) >= _TASK.size:
             yield _TASK.unpack_from(record.data)
-
-
-def _tid_of(record: Record) -> int:
-    offset = 12 if record.type == pipe.COMM else 16
-    return int.from_bytes(record.data[offset : offset + 4], "little")
 
 
 def _is_anonymous_data(record: Record) -> bool:

@@ -103,8 +103,10 @@ def hide_perf_map(record: Record, attr: EventAttr) -> Record | None:
     return record._replace(data=rename_mmap2(record.data, attr, name, mapped.address))
 
 
-_CONTEXT_USER = 2**64 - 512
-"""PERF_CONTEXT_USER: the addresses after it in a call chain are in user space."""
+CONTEXT_KERNEL, CONTEXT_USER = 2**64 - 128, 2**64 - 512
+"""Markers in a call chain that say where the following addresses are (PERF_CONTEXT_*)."""
+FIRST_CONTEXT = 2**64 - 4095
+"""PERF_CONTEXT_MAX. perf takes any number from this one up for a marker, and not for an address."""
 
 
 def make_sample(
@@ -122,7 +124,7 @@ def make_sample(
     pipe.PID_TID_TIME.pack_into(data, attr.pid_offset, pid, tid, time_ns)
     if attr.sample_type & pipe.PERIOD:
         data += struct.pack("=Q", 1)
-    data += struct.pack(f"={len(addresses) + 2}Q", len(addresses) + 1, _CONTEXT_USER, *addresses)
+    data += struct.pack(f"={len(addresses) + 2}Q", len(addresses) + 1, CONTEXT_USER, *addresses)
     data += _empty_fields_after_chain(attr)
     HEAD.pack_into(data, 0, pipe.SAMPLE, _USER_MODE, len(data))
     return as_record(bytes(data))
@@ -131,7 +133,7 @@ def make_sample(
 def add_user_frame(sample: bytes, attr: EventAttr, address: int) -> bytes:
     """Append a user address to a sample's call chain, if it has a chain and room to grow."""
     chain = _read_chain(sample, attr)
-    return sample if chain is None else _with_chain(sample, attr, (*chain, _CONTEXT_USER, address))
+    return sample if chain is None else with_chain(sample, attr, (*chain, CONTEXT_USER, address))
 
 
 def replace_stack_copy(sample: bytes, attr: EventAttr, addresses: Sequence[int]) -> bytes | None:
@@ -144,7 +146,7 @@ def replace_stack_copy(sample: bytes, attr: EventAttr, addresses: Sequence[int])
         return None
     _, end = _chain_bounds(sample, attr)
     emptied = sample[:end] + _empty_fields_after_chain(attr)
-    return _with_chain(emptied, attr, (*chain, _CONTEXT_USER, *addresses))
+    return with_chain(emptied, attr, (*chain, CONTEXT_USER, *addresses))
 
 
 def _empty_fields_after_chain(attr: EventAttr) -> bytes:
@@ -158,21 +160,21 @@ def _empty_fields_after_chain(attr: EventAttr) -> bytes:
 def user_frames(sample: bytes, attr: EventAttr) -> Sequence[int]:
     """Return the user addresses in a sample's call chain, the innermost first."""
     chain = _read_chain(sample, attr) or ()
-    return chain[chain.index(_CONTEXT_USER) + 1 :] if _CONTEXT_USER in chain else ()
+    return chain[chain.index(CONTEXT_USER) + 1 :] if CONTEXT_USER in chain else ()
 
 
 def insert_caller(sample: bytes, attr: EventAttr, return_address: int) -> bytes:
     """Insert a caller after a sample's innermost user frame, if the record has room."""
     chain = _read_chain(sample, attr) or ()
-    after_leaf = chain.index(_CONTEXT_USER) + 2
-    return _with_chain(sample, attr, (*chain[:after_leaf], return_address, *chain[after_leaf:]))
+    after_leaf = chain.index(CONTEXT_USER) + 2
+    return with_chain(sample, attr, (*chain[:after_leaf], return_address, *chain[after_leaf:]))
 
 
 def replace_callers(sample: bytes, attr: EventAttr, return_addresses: Sequence[int]) -> bytes:
     """Replace the callers of a sample's innermost user frame, if the record has room."""
     chain = _read_chain(sample, attr) or ()
-    after_leaf = chain.index(_CONTEXT_USER) + 2
-    return _with_chain(sample, attr, (*chain[:after_leaf], *return_addresses))
+    after_leaf = chain.index(CONTEXT_USER) + 2
+    return with_chain(sample, attr, (*chain[:after_leaf], *return_addresses))
 
 
 def _chain_bounds(sample: bytes, attr: EventAttr) -> tuple[int, int]:
@@ -189,7 +191,8 @@ def _read_chain(sample: bytes, attr: EventAttr) -> tuple[int, ...] | None:
     return tuple(memoryview(sample)[length_at + 8 : end].cast("Q"))
 
 
-def _with_chain(sample: bytes, attr: EventAttr, chain: Sequence[int]) -> bytes:
+def with_chain(sample: bytes, attr: EventAttr, chain: Sequence[int]) -> bytes:
+    """Return a sample with another call chain, if the record has room."""
     length_at, end = _chain_bounds(sample, attr)
     packed = struct.pack(f"={len(chain) + 1}Q", len(chain), *chain)
     body = sample[HEAD.size : length_at] + packed + sample[end:]

@@ -88,6 +88,7 @@ class SourceFrames:
                 self._without_lines[code.path] = None
                 return None
             found = self._add_object(code.path, _Object(function.object, elf, reader))
+            found.reader.ask(())  # Its helper starts up while the other addresses are collected.
         address = linked_address(found.elf, code)
         return None if address is None else DebugAddress(found.reader, address)
 
