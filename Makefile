@@ -4,7 +4,7 @@
 # make lint       Run ruff, mypy and the import rules.
 # make test-all   Run the linters, and the live tests too, and report coverage.
 # make dist       Build the sdist and the wheel into dist/, and test the wheel.
-# make bench      Compare kvtop with perf, py-spy and etcd (ARGS="python store"); needs root.
+# make bench      Compare kvtop with perf, py-spy, inferno and etcd (ARGS="python store"); needs root.
 # make docs       Update the generated parts of the manual, and build its site in build/docs.
 # make clean      Remove the environment and the caches.
 # CONTRIBUTING.md has the commands for rarer jobs.
@@ -26,7 +26,8 @@ UNMARKED := not (live or release)
 ALLOW_EMPTY = $(if $(ARGS),|| test $$? = 5)
 # Without bytecode files, each test process and each of its children would compile its modules again.
 unexport PYTHONDONTWRITEBYTECODE
-PERF_TESTS := tests/collectors/perf tests/collectors/trace tests/e2e/test_counters.py tests/faults/test_perf.py
+PERF_TESTS := tests/collectors/perf tests/collectors/trace tests/e2e/test_counters.py tests/faults/test_perf.py \
+	tests/formats/test_abridged.py
 # These are slow, but the addresses in a crash's stack differ between versions of perf.
 CRASH_TESTS := tests/e2e/test_crashes.py
 TEST_ALL_PASS = $(PYTEST) $(BY_FILE) --cov --cov-append --cov-report= $(ARGS)
@@ -69,6 +70,7 @@ dist:
 	@scripts/build-dist.sh
 
 bench: .venv/test-all.stamp
+	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[bench]'
 	@$(BIN)/python -m benchmarks.peers $(ARGS)
 
 docs: .venv/docs.stamp

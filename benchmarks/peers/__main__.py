@@ -1,4 +1,4 @@
-"""Prints a table of BENCHMARKS.md: kvtop against perf, py-spy and etcd.
+"""Prints a table of BENCHMARKS.md: kvtop against perf, py-spy, inferno and etcd.
 
     python -m benchmarks.peers [ROW ...]
 
@@ -19,13 +19,14 @@ from typing import NamedTuple
 from benchmarks.peers import dashboards, recordings, short_commands
 from benchmarks.peers.commands import short_command
 from benchmarks.peers.datasette import datasette_under_wrk
+from benchmarks.peers.files import SAMPLES, files
 from benchmarks.peers.store import store_against_etcd
 from benchmarks.tables import Line, show
 from benchmarks.terminal_run import compile_kvtop
 
 ROW_NAMES = (
     *("c", "python", "redis", "idle", "demo", "datasette", "c-command", "python-command"),
-    *("recording", "diff", "help", "kv", "store"),
+    *("files", "recording", "diff", "help", "kv", "store"),
 )
 
 
@@ -54,6 +55,10 @@ def plan(options: argparse.Namespace) -> list[Measurement]:
         "datasette": Measurement(datasette, ("perf", "datasette", "wrk")),
         "c-command": Measurement(partial(command, "C"), ("perf", "cc")),
         "python-command": Measurement(partial(command, "Python"), ("perf", "py-spy")),
+        "files": Measurement(
+            partial(files, options.samples or SAMPLES, options.rounds),
+            ("perf", "etcd", "flamegraph", "go"),
+        ),
         "recording": Measurement(partial(recordings.one_recording, options.rounds), ()),
         "diff": Measurement(partial(recordings.diffs, options.rounds), ()),
         "help": Measurement(partial(short_commands.help_and_version, options.rounds), ("perf",)),
@@ -73,6 +78,9 @@ def main() -> None:
     )
     parser.add_argument("--rounds", type=int, default=3, help="turns of each command and store")
     parser.add_argument("--keys", type=int, default=500_000, help="keys of the large scan")
+    parser.add_argument(
+        "--samples", type=int, action="append", help="size of a perf.data; repeatable"
+    )
     options = parser.parse_args()
     if unknown := set(options.rows) - set(ROW_NAMES):
         parser.error(f"unknown row {', '.join(sorted(unknown))}; choose {', '.join(ROW_NAMES)}")

@@ -68,6 +68,7 @@ INVOCATIONS = [
     Invocation("peers", f"{BRIEFLY} store", ("etcd",)),
     Invocation("peers", f"{BRIEFLY} --keys 2000 help kv", (*PERF, "etcd", "etcdctl")),
     Invocation("peers", f"{BRIEFLY} recording diff"),
+    Invocation("peers", f"{BRIEFLY} --samples 2000 files", (*PERF, "etcd", "flamegraph", "go")),
     Invocation(
         "peers", f"{BRIEFLY} datasette", (*PERF, "wrk"), needs_root=True, needs_free_cpu=True
     ),
