@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import re
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -14,12 +15,16 @@ from kvtop.collectors.base import StatusReporter
 from kvtop.linux.procfs import Memory
 from kvtop.model.events import TASKS, Emit, Health, RuntimeSampleBatch, StackSample
 from kvtop.model.profile.frames import Frame
+from kvtop.model.profile.languages.python import PYTHON
 from kvtop.model.profile.stacks import StackTable
 from kvtop.runtimes.goroutines import GoroutineReader
 from kvtop.runtimes.python.coroutines import CoroutineReader
 from kvtop.util.scheduler import Job, StartupPhase
 
 _MIN_INTERVAL_SECONDS = 0.5
+_MIN_INTERVAL_SECONDS_WITH_POOL = 0.1
+"""The interval once a task has been seen to wait for a worker pool. Only these samples divide the
+pool's work among its callers, so more are needed. The limit on the CPU time stays the same."""
 _JITTER = 0.5
 """Random variation of the sampling interval, as a fraction, so that samples do not fall into step
 with the program's timers."""
@@ -30,7 +35,7 @@ TaskStack = tuple[Frame, ...]
 
 
 class TaskStacks(StatusReporter):
-    """A collector that samples waiting asyncio tasks and goroutines up to twice a second."""
+    """A collector that samples waiting asyncio tasks and goroutines a few times a second."""
 
     name = "tasks"
 
@@ -62,6 +67,8 @@ class TaskStacks(StatusReporter):
                     stacks, cpu_seconds = await asyncio.to_thread(_timed_read, pid, reader)
                     cost += cpu_seconds
                     self._emit_samples(pid, reader, stacks, emit)
+                    if isinstance(reader, CoroutineReader) and any(map(_awaits_pool, stacks)):
+                        job.wanted_interval = _MIN_INTERVAL_SECONDS_WITH_POOL
             job.note_run(started_at, cost)
             await asyncio.sleep(job.interval * random.uniform(1 - _JITTER, 1 + _JITTER))
 
@@ -93,6 +100,10 @@ def read_task_stacks(pid: int, reader: TaskReader) -> list[TaskStack]:
     with suppress(OSError), Memory(pid) as memory:
         return reader.waiting_stacks(memory)
     return []
+
+
+def _awaits_pool(stack: TaskStack) -> bool:
+    return re.search(PYTHON.waits.delegation, ">".join(frame.symbol for frame in stack)) is not None
 
 
 def _timed_read(pid: int, reader: TaskReader) -> tuple[list[TaskStack], float]:

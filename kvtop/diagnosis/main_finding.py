@@ -49,6 +49,7 @@ from kvtop.diagnosis.metrics import command_name
 from kvtop.diagnosis.model import Finding, Kind, OutlineRow, Severity, View
 from kvtop.diagnosis.other_side import other_side, wait_in, waits_for_tick
 from kvtop.diagnosis.places import MIN_SHARE_OF_END, Place, shares_in
+from kvtop.diagnosis.pool_callers import pool_callers
 from kvtop.diagnosis.subjects import Subject
 from kvtop.diagnosis.units import percent
 from kvtop.diagnosis.waiters import Wait
@@ -124,6 +125,8 @@ class CauseDescription(Struct, frozen=True):
     worker did meanwhile."""
     runner_up: CauseDescription | None = None
     """A second cause with nearly as much time."""
+    pool_callers: Place | None = None
+    """The code that waits for the work, if a pool's workers do it."""
     file: str = ""
     """The file that is written only during the slowest requests, or ""."""
 
@@ -160,7 +163,14 @@ class CauseDescription(Struct, frozen=True):
 
     def _with_other_clauses(self, main_clause: str, panes: Panes) -> str:
         other_side = self.other_side.brief_text(panes.locate) if self.other_side else ""
-        clauses = main_clause, other_side, self.work_label, optional("writing ", self.file)
+        callers = path_text(self.pool_callers, panes.locate) if self.pool_callers else ""
+        clauses = (
+            main_clause,
+            other_side,
+            optional("the pool works mostly for ", callers),
+            self.work_label,
+            optional("writing ", self.file),
+        )
         text = "; ".join(filter(None, clauses))
         return text + self._runner_up_sentence(panes)
 
@@ -338,6 +348,7 @@ def describe_cause(cause: Cause, rule: LabelRule | None = None) -> CauseDescript
         says,
         _is_queued_behind_place(cause),
         describe_cause(cause.runner_up) if cause.runner_up else None,
+        pool_callers(cause),
         cause.written_file,
     )
 

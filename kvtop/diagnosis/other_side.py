@@ -150,7 +150,7 @@ def wait_in(snapshot: Snapshot, state: ThreadState, slices: Collection[Slice]) -
 
 def _inside_of_row(cause: Cause) -> Clause | None:
     """Describe what the awaited thread or server mainly did while requests waited for it."""
-    reasons = _reasons_below(cause.part)
+    reasons = _reasons_below(cause.part) or cause.pool_work
     known = [part for part in reasons if part.state is not ThreadState.UNOBSERVED]
     weight = cause.part.weight
     if any(part.function for part in known):

@@ -22,6 +22,7 @@ from kvtop.analysis.outline.tree import outline_of
 from kvtop.analysis.requests.outline import TaskWaits, by_statement, route_outline
 from kvtop.analysis.requests.slow_route import SlowRoute
 from kvtop.analysis.requests.stages import Phase
+from kvtop.analysis.wall_time.pool_waits import with_cut_stacks
 from kvtop.analysis.wall_time.slices import main_state, microseconds_by_stack
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.model.events import ThreadState
@@ -58,7 +59,9 @@ def work_of(snapshot: Snapshot) -> Subject:
     # While perf samples an event other than time, such as cache misses, CPU time has no stacks.
     if snapshot.other_event is not None:
         work = [piece for piece in work if piece.state is not ThreadState.ON_CPU]
-    portions = by_statement(portions_in(work), snapshot.traffic)
+    portions = by_statement(
+        portions_in(with_cut_stacks(snapshot.profile.table, work)), snapshot.traffic
+    )
     return Subject(outline_of(snapshot.profile.table, portions))
 
 

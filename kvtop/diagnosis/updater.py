@@ -41,6 +41,7 @@ from kvtop.analysis.outline.model import Outline, Portion, portions_in
 from kvtop.analysis.requests.outline import by_statement
 from kvtop.analysis.requests.routes import Traffic, traffic_in
 from kvtop.analysis.timeline import timeline_of
+from kvtop.analysis.wall_time.pool_waits import with_cut_stacks
 from kvtop.analysis.wall_time.slices import Slice, without_waits_for_children
 from kvtop.config.crash_log import report_crash
 from kvtop.diagnosis.base_analyzer import Analysis, Analyzer
@@ -350,6 +351,7 @@ class DiagnosisUpdater:
 
         def active_portions() -> list[Portion]:
             active = [piece for piece in slices if piece.state.is_active]
+            active = with_cut_stacks(self._state.table, active)
             return by_statement(portions_in(without_waits_for_children(active)), cache.traffic)
 
         cpu = partial(self.tables.cpu, scope)

@@ -9,7 +9,8 @@ For a server whose requests the kernel has timed, the steps are:
 1. `attribution` divides each observed request into stages. `observed` indexes the observations for
    it. `event_loops`, `overtaking` and `goroutines` handle threads that serve many requests at once.
 2. `routes` adds up the latencies by route. `table` divides a route's latency into rows, such as "on
-   a CPU" or "calling postgres", in the proportions of the stages.
+   a CPU" or "calling postgres", in the proportions of the stages. `pools` adds the row for a worker
+   pool.
 3. `functions` finds the function behind each row, from the stack samples taken during its stages.
 4. `slow_route` finds the slow route and its largest row, which `kvtop.diagnosis` then explains.
    For a slow tail, `tail_work` adds what the server does only during those requests.

@@ -35,7 +35,7 @@ from kvtop.analysis.outline.model import (
     shown,
     spread_over,
 )
-from kvtop.analysis.outline.tree import as_one_part, outline_by_category
+from kvtop.analysis.outline.tree import MIN_SHARE_OF_PART, as_one_part, outline_by_category
 from kvtop.analysis.requests.functions import MAX_MINOR_SHARE, application_path
 from kvtop.analysis.requests.routes import Route, Traffic
 from kvtop.analysis.requests.samples import MIN_SAMPLES
@@ -87,7 +87,7 @@ def route_outline(table: StackTable, route: SlowRoute, tasks: TaskWaits | None =
             category = tasks.category if route.is_parked else category
             places = _in_own_handlers(table, route, tasks.stacks)
         portions += spread_over(places, row.times.of(route.is_tail), category)
-        if category.about is row and _shows_reasons(row):
+        if category.about is row and _shows_reasons(row) and not has_several_callers(table, row):
             insides[category] = _portions_of_reasons(row, route.is_tail)
     # A call that each request makes several times is not divided among the functions that make it.
     # The table has measured each kind of call, and numbers from samples would disagree with it.
@@ -97,6 +97,20 @@ def route_outline(table: StackTable, route: SlowRoute, tasks: TaskWaits | None =
         if isinstance(row_category.about, Row) and row_category.about.is_repeated
     }
     return outline_by_category(table, portions, insides, undivided=repeated)
+
+
+def has_several_callers(table: StackTable, row: Row) -> bool:
+    """Return whether a row's wait for a pool is divided among the functions that submit the jobs.
+
+    What the workers did is then not shown below these, because it is unknown for whom they did it.
+    """
+    portions = spread_over(row.places, 1.0, TimeCategory(ThreadState.THREAD))
+    return row.awaits_jobs and bool(as_one_part(table, portions, MIN_SHARE_OF_PART).children)
+
+
+def work_of_pool(table: StackTable, row: Row, is_tail: bool) -> tuple[Part, ...]:
+    """Return an outline node for each main activity of the workers during a wait for a pool."""
+    return outline_by_category(table, _portions_of_reasons(row, is_tail), {}).parts
 
 
 def _in_own_handlers(
@@ -135,6 +149,8 @@ def outline_of_row(table: StackTable, row: Row, min_times: Times) -> TimedPart:
     places = {} if _has_irrelevant_stacks(row) else row.places
     whole = _timed_tree(table, category, _times_by_stack(row.times, places, places), min_times)
     if not _shows_reasons(row) and row.phase is not Phase.SENDING:
+        return whole
+    if has_several_callers(table, row):
         return whole
     inside = []
     for reason in (

@@ -22,8 +22,8 @@ For each query of a time range, starting in `process_time`:
    the counters in `process_totals` whether the wait is idle time.
 6. `sqlite_backoff` finds the sleeps that are waits for a locked database.
 7. `background_threads` corrects threads that only look held up, as `accept_lock` does after step 8.
-8. `wakers`, `false_idle` and `task_waits` correct threads that only look idle. `wakers` asks
-   `mutex_holders` who held a native mutex.
+8. `wakers`, `false_idle`, `task_waits` and `pool_waits` correct threads that only look idle.
+   `wakers` asks `mutex_holders` who held a native mutex.
 
 Before step 4, `client_latency` measures for how long traced requests kept clients waiting.
 

@@ -84,6 +84,8 @@ class TaskStack(Struct, frozen=True):
     traits: StackTraits
     task_count: float
     """The mean number of tasks with this stack per sample."""
+    samples: int = 0
+    """The number of times that a task was found with this stack."""
 
 
 class _Blame(Struct, frozen=True):
@@ -201,7 +203,7 @@ def classify_task(stack: StackTraits, process: ProcessTotals) -> ThreadState:
     delay work or be idle time.
     """
     if stack.awaits_thread:
-        return ThreadState.IDLE  # That thread has slices of its own.
+        return ThreadState.IDLE  # `pool_waits` corrects this if the pool is busy.
     for pattern, state in stack.waits.task_states.items():
         if re.search(pattern, stack.callee_path):
             return state

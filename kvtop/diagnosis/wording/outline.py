@@ -228,6 +228,8 @@ class OutlineWriter(Struct, frozen=True):
                     for parent in walk(self.outline.parts)
                 )
                 phrase = row_phrase(row, not is_below, self.max_request_length)
+                if row.phase is Phase.POOL_QUEUE:
+                    return phrase, " behind "
                 return phrase, ", from " if is_call else " in "
             case ReasonOfRow(row, reason):
                 return reason_phrase(row, reason), " in "

@@ -12,7 +12,7 @@ from functools import lru_cache
 from kvtop.model.profile.languages.go import GO
 from kvtop.model.profile.languages.java import JAVA
 from kvtop.model.profile.languages.javascript import JAVASCRIPT
-from kvtop.model.profile.languages.language import Advice, FrameName, Language
+from kvtop.model.profile.languages.language import Advice, FrameName, Language, Waits
 from kvtop.model.profile.languages.php import PHP
 from kvtop.model.profile.languages.python import PYTHON
 from kvtop.model.profile.languages.ruby import RUBY
@@ -22,6 +22,7 @@ LANGUAGES = {language.name: language for language in (PYTHON, PHP, RUBY, JAVASCR
 NO_LANGUAGE = Language(
     name="",
     title="native code",
+    waits=Waits(results=r"(^|>)std::(__\w+::)?(\w*future\w*|__atomic_futex_unsigned\w*)[:<]"),
     advice=Advice(finding_leaks="run it under heaptrack, which shows what is never freed"),
 )
 """The fallback for C, C++, Rust, the kernel, and the runtimes' own native code."""

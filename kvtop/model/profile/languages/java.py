@@ -120,6 +120,7 @@ JAVA = Language(
         | functions(in_file=r"(?i)(client|connect)[^/]{0,100}$")
         | _in_packages(_DRIVERS),
         delegation=r"^FutureTask\.get",
+        job_runners=functions(r"FutureTask\.run"),
         results=r"(^|>)(FutureTask|CompletableFuture|ForkJoinTask)\.(get|join)>",
         joins=r"^Thread\.join>",
         # A scheduled executor is excluded: its thread may be waiting for a task that is not due

@@ -139,6 +139,10 @@ class Waits(Struct, frozen=True):
     """A regex for the call paths that wait for work handed to a thread pool. A call path is the
     functions below the waiting function, joined by ``>``, as in ``wait_for>Queue.get``.
     """
+    queued_jobs: str = NEVER
+    """A regex for those of the `delegation` paths whose job no worker has taken yet."""
+    job_runners: Functions = NOTHING
+    """The functions with which a thread pool runs a job."""
     results: str = NEVER
     """A regex for the call paths (see `delegation`) that wait for a future or a pool's task."""
     joins: str = NEVER

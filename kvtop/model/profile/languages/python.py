@@ -124,7 +124,10 @@ PYTHON = Language(
         queue_puts=functions(r".*Queue\.put", "multiproc"),
         clients=CLIENTS
         | functions(in_file=r"/(asyncpg|psycopg\w*|httpx|httpcore|requests|urllib3)/"),
-        delegation=r"to_thread|run_in_(threadpool|executor)|run_sync|SyncToAsync|^Future\.result",
+        delegation=r"to_thread|run_in_(threadpool|executor)|run_sync|SyncToAsync|^Future\.result"
+        r"|\[job .*executor\]",
+        queued_jobs=r"\[job queued|Limiter\.acquire",
+        job_runners=functions(r"(_WorkItem|WorkerThread)\.run"),
         results=r"(^|>)(Future\.result|as_completed|ApplyResult\.wait|IMapIterator\.next)>"
         r"|^wait>Event\.wait|(^|>)Queue\.join>Condition\.wait",
         joins=r"(^|>)Thread\.join(>|$)",
