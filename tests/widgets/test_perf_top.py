@@ -189,3 +189,34 @@ async def test_a_long_main_call_is_shortened_rather_than_left_out(tmp_path: Path
     scenario = cpu_bound().cpu_samples(100, app("closest_title"), call)
     async with shown(scenario, tmp_path, width=38) as pane:
         assert "closest_title → ratio" in widget_text(pane)
+
+
+async def test_a_main_call_gets_the_room_of_qualifiers_and_directories(tmp_path: Path) -> None:
+    function = package("Database.execute.<locals>.run_query", "datasette/database.py")
+    scenario = cpu_bound().cpu_samples(100, function, "sqlite3_step libsqlite3.so.0")
+    async with shown(scenario, tmp_path, width=68) as pane:
+        assert "run_query → sqlite3_step" in widget_text(pane)
+
+
+@pytest.mark.parametrize(("others", "is_named"), [(10, True), (45, False)])
+async def test_a_caller_is_named_only_if_it_is_almost_the_only_one(
+    tmp_path: Path, others: int, is_named: bool
+) -> None:
+    scenario = cpu_bound().cpu_samples(55, "yield_to app", "swapcontext libc.so.6")
+    scenario.cpu_samples(others, "resume app", "swapcontext libc.so.6")
+    async with shown(scenario, tmp_path) as pane:
+        assert ("from yield_to" in widget_text(pane)) is is_named
+
+
+async def test_a_bar_is_divided_into_own_code_libraries_and_the_kernel(tmp_path: Path) -> None:
+    scenario = cpu_bound().cpu_samples(50, app("save"))
+    scenario.cpu_samples(20, app("save"), "deflate libz.so.1")
+    scenario.cpu_samples(30, app("save"), "write libc.so.6", "ksys_write [kernel.kallsyms]")
+    async with shown(scenario, tmp_path, width=110) as pane:
+        spans = pane.row(pane.shown[0])["self"].draw(15)
+
+    assert [(len(bar), style) for bar, style in spans[1:]] == [
+        (5, "app"),
+        (2, "native"),
+        (3, "kernel"),
+    ]
