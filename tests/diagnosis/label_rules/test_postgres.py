@@ -63,7 +63,7 @@ def test_an_index_is_advised_only_for_a_filter(query: str, has_filter: bool) -> 
 
 def test_a_busy_backend_names_its_query_whatever_it_does() -> None:
     finding = backend((1000, "ExecHashJoin")).first
-    assert finding.rule_id == "expensive-query" and QUERY in finding.detail
+    assert finding.rule_id == "expensive-query" and QUERY in finding.headline
 
 
 def test_a_program_that_runs_no_query_is_not_a_database() -> None:
@@ -165,5 +165,5 @@ def test_a_query_must_be_blocked_for_half_of_the_time(seconds: int, expected: bo
 def test_a_client_names_the_query_that_it_waits_for() -> None:
     jdbc = map(java, ("PgStatement.execute", "PGStream.receiveChar", "Net.poll"))
     scenario = blocked(KernelState.PEER, *jdbc, query=QUERY)
-    assert scenario.rule_ids == ["slow-query"] and QUERY in scenario.first.detail
+    assert scenario.rule_ids == ["slow-query"] and QUERY in scenario.headline
     assert "PgStatement.execute" in scenario.text
