@@ -16,7 +16,7 @@ response. So call 2 is A's too, provided that this pattern is typical of A's rou
 at least three, and 60%, of its requests that span a call. This also finds a call for which a
 handler has started a goroutine.
 
-A goroutine that waits leaves its thread idle, so its request is parked. `mutex_waits` and
+A goroutine that waits leaves its thread idle, so its request is parked. `handler_waits` and
 `may_have_run` determine what such requests were really doing.
 """
 
@@ -25,7 +25,7 @@ from __future__ import annotations
 import re
 from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from heapq import nlargest
 from math import inf
 
@@ -53,7 +53,7 @@ throughout a call.
 MAX_PAIRS = 250_000
 """The most pairs of a request and a call that are compared at once. That takes about 20 ms."""
 MIN_SNAPSHOTS, MIN_SHARE_OF_SNAPSHOTS = 3, 0.8
-"""The number and share of goroutine snapshots that must show a mutex wait before it is blamed. With
+"""The number and share of goroutine snapshots that must show a wait before it is blamed. With
 fewer, the requests may also be waiting for something else."""
 MAX_BUSY_SHARE_OF_WAIT = 0.8
 """The largest share of a request's wait that its process may spend running or runnable. If the
@@ -163,15 +163,24 @@ def _last_calls(
     }
 
 
-def mutex_waits(
-    state: RunState, pid: int, periods: Sequence[tuple[float, float]], has_all_calls: bool
+def is_in_mutex(state: RunState, stack: int) -> bool:
+    """Return whether a goroutine's stack waits for a mutex."""
+    return _IN_MUTEX.search(timeline_of(state).traits(stack).callee_path) is not None
+
+
+def handler_waits(
+    state: RunState,
+    pid: int,
+    periods: Sequence[tuple[float, float]],
+    has_all_calls: bool,
+    is_wanted: Callable[[int], bool],
 ) -> Counter[int]:
-    """Return the goroutine stacks in which suspended requests wait for a mutex; empty if unclear.
+    """Return the goroutine stacks in which suspended requests wait; empty if unclear.
 
     ``periods`` are the times in which the requests were suspended. A goroutine snapshot does not
-    say which request a goroutine serves, so a snapshot counts only if all handlers in it wait for a
-    mutex. ``has_all_calls`` means that the requests made no outgoing calls during the periods, so
-    handlers that are in a call are ignored.
+    say which request a goroutine serves, so a snapshot counts only if the stacks of all handlers in
+    it pass ``is_wanted``. ``has_all_calls`` means that the requests made no outgoing calls during
+    the periods, so handlers that are in a call are ignored.
     """
     first, last = min(periods)[0], max(ended for _, ended in periods)
     snapshots = defaultdict[float, list[int]](list)
@@ -188,7 +197,7 @@ def mutex_waits(
             if traits(stack).is_callback
             if not (has_all_calls and _IN_HTTP_CLIENT.search(traits(stack).callee_path))
         ]
-        if stacks and all(_IN_MUTEX.search(traits(stack).callee_path) for stack in stacks):
+        if stacks and all(map(is_wanted, stacks)):
             conclusive.append(stacks)
     if len(conclusive) < max(MIN_SNAPSHOTS, MIN_SHARE_OF_SNAPSHOTS * len(times)):
         return Counter()

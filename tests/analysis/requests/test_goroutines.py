@@ -29,7 +29,7 @@ from kvtop.model.profile.frames import make_frame
 from kvtop.model.profile.ring import SampleFilter
 from tests.collectors.requests.synthetic import SERVER, WORKER, call, observations_of, request
 from tests.collectors.scheduler.synthetic import raw_slice, waiting
-from tests.diagnosis.scenario import PID, RUNNING, Scenario
+from tests.diagnosis.scenario import IN_EPOLL, PID, RUNNING, SLOW_CLIENTS, Scenario
 from tests.diagnosis.served import serve
 from tests.factories.observed import AwaitingTurn, Calling, InState
 
@@ -234,3 +234,27 @@ def test_a_call_that_times_out_is_awaited_only_if_the_request_then_goes_on(
     [explained] = Attributor(report, {SERVER: False}).requests()
 
     assert any(stage.phase is Phase.CALLING for stage in explained.stages) is expected
+
+
+def test_a_routes_table_names_the_sleep_of_its_handlers() -> None:
+    scenario = Scenario().process(IN_EPOLL, cpu=0.001, **SLOW_CLIENTS)
+    state = with_goroutines(serve(scenario, InState(KernelState.EVENTS, 0.3)), SLEEPING).state
+    table = measure_traffic(state, 0.0, inf).routes[0].table
+
+    [row] = FunctionFinder(state, SampleFilter()).named(table).rows
+
+    assert (row_title(row), row.function.symbol) == ("sleeping", "main.refresh")
+
+
+@pytest.mark.parametrize(
+    ("stack", "phase"), [(HANDLER, Phase.WORKING), (POLLING[:2], Phase.UNKNOWN)]
+)
+def test_another_goroutines_cpu_time_is_not_each_waiting_requests_own(stack, phase) -> None:
+    scenario = Scenario().process(IN_EPOLL, cpu=0.3)
+    for _ in range(2):
+        serve(scenario, InState(KernelState.RUNNING, 0.3))
+    scenario.cpu_samples(900, *(f"{name} shop" for name in stack))
+    state = with_goroutines(scenario, SLEEPING).state
+    table = measure_traffic(state, 0.0, inf).routes[0].table
+
+    assert FunctionFinder(state, SampleFilter()).named(table).rows[0].phase is phase
