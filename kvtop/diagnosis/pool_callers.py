@@ -29,7 +29,7 @@ def pool_callers(cause: Cause) -> Place | None:
         return piece.stack is not None and table.cached(runs_job)(piece.stack)
 
     waits = [piece for piece in snapshot.breakdown.slices if piece.awaits_pool]
-    if not waits or (cause.row is not None and cause.row.awaits_jobs):
+    if not waits or (cause.row is not None and cause.row.awaits_jobs and cause.row.places):
         return None
     of_cause = total_seconds(filter(is_job, cause.slices))
     of_pool = total_seconds(filter(is_job, snapshot.work))

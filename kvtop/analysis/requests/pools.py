@@ -69,19 +69,21 @@ class PoolTime:
         row = next((row for row in table.rows if row.phase is Phase.POOL), None)
         if row is None:
             return table
+        # With few samples, the row has its measured time, but is not divided.
+        is_divided = self._running.total() >= MIN_SAMPLES
         reasons = (reason for reason in row.reasons if reason.state is not ThreadState.UNOBSERVED)
         running = dataclasses.replace(
             row,
             state=ThreadState.THREAD,
             behind="",
             reasons=tuple(reasons),
-            places=places,
+            places=places if is_divided else {},
             awaits_jobs=True,
         )
         rows = tuple(running if other is row else other for other in table.rows)
         table = dataclasses.replace(table, rows=rows)
         queued_share = 1 - self._running.total() / sum(task.samples for task in self._jobs)
-        if not queued_share:
+        if not is_divided or not queued_share:
             return table
         queue = dataclasses.replace(
             running, phase=Phase.POOL_QUEUE, times=Times(), reasons=(), places=self._running
@@ -91,7 +93,7 @@ class PoolTime:
     def _places(self, routes: Set[str]) -> Counter[int]:
         """Return the samples of the routes' running jobs by waiting stack; empty if unclear."""
         running, table = self._running, self._state.table
-        if running.total() < MIN_SAMPLES:
+        if not running:
             return Counter()
         by_route = self._waiting_requests(self._parks_for_jobs)
         own_share = sum(by_route[route] for route in routes) / (sum(by_route.values()) or 1.0)

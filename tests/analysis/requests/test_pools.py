@@ -84,6 +84,15 @@ def test_the_table_divides_the_wait_among_the_callers_of_a_shared_helper() -> No
     assert title.endswith("the worker is on CPU in run_query")
 
 
+def test_with_few_samples_the_wait_keeps_its_row_but_is_not_divided() -> None:
+    scenario = async_server({ITEMS: 1}).tasks(0.1, *FACETS, RUNNING_JOB)
+
+    assert table_of(scenario) == [
+        (400, "waiting for a worker pool"),
+        (400, "the worker is on CPU in run_query (shop.py:2)"),
+    ]
+
+
 def test_the_workers_function_is_not_shown_below_one_of_several_callers() -> None:
     assert "run_query" not in "".join(rows(catalog(RUNNING_JOB).first))
 
