@@ -219,6 +219,8 @@ def _dispatch(argv: Sequence[str], program: str) -> int:
         sys.stdout.write(_parser_with_file_options().format_help())
         return 0
     if argv[:1] == ["help"]:
+        if argv[1:] and not argv[1].startswith("-") and argv[1] not in ("help", *ENTRY_POINTS):
+            raise UsageError(f"there is no command {argv[1]}; kvtop --help lists the commands.")
         argv = [*argv[1:], "--help"]
     name = argv[0] if argv else ""
     if name in PERF_COMMANDS:

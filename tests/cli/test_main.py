@@ -71,6 +71,11 @@ def test_the_short_help_has_only_options_that_exist() -> None:
     assert flags <= set(build_parser()._option_string_actions)
 
 
+def test_help_for_an_unknown_command_is_an_error(capfd: pytest.CaptureFixture[str]) -> None:
+    assert main(["help", "nope"]) == 2
+    assert "there is no command nope" in capfd.readouterr().err
+
+
 def test_help_all_has_every_option(capfd: pytest.CaptureFixture[str]) -> None:
     assert main(["help", "all"]) == 0
     text = capfd.readouterr().out

@@ -195,6 +195,12 @@ def test_the_advice_for_truncated_stacks_depends_on_the_call_graph_mode(
     assert "100% of the stacks are truncated" in note and advice in note
 
 
+def test_stacks_at_the_kernels_depth_limit_get_the_advice_to_raise_it(tmp_path: Path) -> None:
+    text = HEADER + HEADS["default"] + b"\t11a2 recurse (/app)\n" * 127 + b"\n"
+    (note,) = open_profile(write_file(tmp_path, "x", text)).notes
+    assert "raise the sysctl kernel.perf_event_max_stack" in note
+
+
 @pytest.mark.live
 @pytest.mark.parametrize(
     ("data", "message"),

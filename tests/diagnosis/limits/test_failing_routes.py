@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from kvtop.model.events import KernelState, ServedRequests
 from tests.diagnosis.scenario import Scenario
@@ -66,3 +67,12 @@ def test_the_summary_has_the_share_of_requests_that_failed(
         scenario.event(ServedRequests(second, 1.0, 1.0, (route("GET /", 0.002, 100, **failures),)))
 
     assert scenario.summary.headline == f"Serving 100 req/s: p50 2 ms, p99 2 ms{expected}"
+
+
+@pytest.mark.parametrize(("lower_bounds", "mark"), [(1, ""), (2, "≥")])
+def test_latencies_that_were_timed_only_in_part_are_marked(lower_bounds: int, mark: str) -> None:
+    scenario, stats = light_server(), replace(route("GET /", 0.002, 100), lower_bounds=lower_bounds)
+    for second in range(1, scenario.seconds + 1):
+        scenario.event(ServedRequests(second, 1.0, 1.0, (stats,)))
+
+    assert scenario.summary.headline == f"Serving 100 req/s: p50 {mark}2 ms, p99 {mark}2 ms"
