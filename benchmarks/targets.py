@@ -35,10 +35,13 @@ def allow_many_descriptors() -> None:
 
 
 @contextmanager
-def running(command: Sequence[str]) -> Iterator[int]:
+def running(command: Sequence[str], hides_errors: bool = False) -> Iterator[int]:
     """Run a program within the block and yield its PID. Its children end with it."""
     nothing = subprocess.DEVNULL
-    with subprocess.Popen(command, stdin=nothing, stdout=nothing, process_group=0) as process:
+    errors = nothing if hides_errors else None
+    with subprocess.Popen(
+        command, stdin=nothing, stdout=nothing, stderr=errors, process_group=0
+    ) as process:
         try:
             yield process.pid
         finally:

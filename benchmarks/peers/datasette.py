@@ -73,7 +73,7 @@ def _busy_datasette(page: str) -> Iterator[tuple[int, Callable[[], int]]]:
         script.write_text(_COUNT_RESPONSES)
         counter.touch()
         wrk = f"wrk -t1 -c8 -d{UNTIL_STOPPED_SECONDS}s --timeout 20s -s".split()
-        with running(["datasette", str(database), "--port", str(port)]) as pid:
+        with running(["datasette", str(database), "--port", str(port)], hides_errors=True) as pid:
             wait_for_listener(port)
             with running([*wrk, str(script), f"http://127.0.0.1:{port}{page}", "--", str(counter)]):
                 time.sleep(1)  # The first requests compile templates.
