@@ -276,7 +276,6 @@ static __always_inline struct sock *socket_of_descriptor(u32 fd)
 // One read or write on a stream socket, by the current thread.
 struct transfer {
 	struct sock *sk;
-	struct pt_regs *registers;
 	// Null unless the thread is traced.
 	struct thread *thread;
 	// The goroutine's address is 0 unless the process is written in Go.
@@ -314,10 +313,10 @@ static __always_inline u64 message_id(struct transfer *transfer)
 static __always_inline void find_data(struct transfer *transfer, struct buffer *only,
 				      struct buffer *vector)
 {
-	struct pt_regs *registers = transfer->registers;
-	void *argument = (void *)BPF_CORE_READ(registers, ARGUMENT_2);
+	struct pt_regs *registers = user_registers(bpf_get_current_task_btf());
+	void *argument = (void *)registers->ARGUMENT_2;
 
-	switch (BPF_CORE_READ(registers, SYSCALL_NUMBER)) {
+	switch (registers->SYSCALL_NUMBER) {
 	case __NR_read:
 	case __NR_write:
 	case __NR_recvfrom:
@@ -330,7 +329,7 @@ static __always_inline void find_data(struct transfer *transfer, struct buffer *
 		return;
 	case __NR_readv:
 	case __NR_writev:
-		*vector = (struct buffer){argument, BPF_CORE_READ(registers, ARGUMENT_3)};
+		*vector = (struct buffer){argument, registers->ARGUMENT_3};
 	}
 }
 

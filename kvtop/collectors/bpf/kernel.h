@@ -41,7 +41,7 @@ struct sock {
 	refcount_t sk_wmem_alloc;
 	int sk_sndbuf, sk_err;
 	u32 sk_max_ack_backlog;
-	u16 sk_protocol;
+	u16 sk_type, sk_protocol;
 	u8 sk_userlocks : 4;
 	struct socket *sk_socket;
 };

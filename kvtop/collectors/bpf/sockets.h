@@ -95,16 +95,15 @@ static __always_inline u32 *follow_call(struct transfer *transfer)
 	return &caller->hop;
 }
 
-// Fills in the transfer's `family` and `is_server`. Returns false unless the socket belongs to a
-// server or to its client, which excludes socketpair().
+// Fills in the transfer's `is_server`. Returns false unless the socket belongs to a server or to its
+// client, which excludes socketpair().
 static __always_inline bool identify_socket(struct transfer *transfer)
 {
 	struct sock *sk = transfer->sk;
-	u16 family = BPF_CORE_READ(sk, __sk_common.skc_family);
+	u16 family = transfer->family;
 
 	if (family != AF_UNIX && family != AF_INET && family != AF_INET6)
 		return 0;
-	transfer->family = family;
 	transfer->is_server = is_accepted(sk, family);
 	if (family != AF_UNIX || transfer->is_server)
 		return 1;
@@ -141,7 +140,7 @@ static __always_inline void advance_exchange(struct transfer *transfer, struct s
 {
 	struct sock *sk = transfer->sk;
 
-	if (BPF_CORE_READ(sk, sk_socket, type) != SOCK_STREAM)
+	if (BPF_CORE_READ(sk, sk_type) != SOCK_STREAM)
 		return;
 	struct connection *connection = get_connection(sk, 1);
 	if (!connection)
@@ -212,12 +211,15 @@ static __always_inline void on_transfer(struct sock *sk, u32 bytes, bool is_read
 	};
 	u32 *hop = bpf_map_lookup_elem(&watched, &transfer.pid);
 
-	// Any process may be the client of a watched one.
-	if (is_read && BPF_CORE_READ(sk, __sk_common.skc_family) == AF_UNIX)
-		look_for_room_at_peer(sk);
-	if (!hop && (!is_read || !config->max_hops))
+	if (!hop && !is_read)
 		return;
-	transfer.sk = transport_socket(sk);
+	transfer.family = BPF_CORE_READ(sk, __sk_common.skc_family);
+	// Any process may be the client of a watched one.
+	if (is_read && transfer.family == AF_UNIX)
+		look_for_room_at_peer(sk);
+	if (!hop && !config->max_hops)
+		return;
+	transfer.sk = transfer.family == AF_UNIX ? sk : transport_socket(sk);
 	if (!identify_socket(&transfer))
 		return;
 	if (!hop && transfer.is_server)
@@ -231,9 +233,8 @@ static __always_inline void on_transfer(struct sock *sk, u32 bytes, bool is_read
 		thread = start_tracing(task, config);
 	transfer.tid = thread ? thread->tid : tid_of(task, config);
 	transfer.thread = thread;
-	transfer.registers = user_registers(task);
 	transfer.goroutine.pid = transfer.pid;
-	transfer.goroutine.address = current_goroutine(thread, transfer.registers);
+	transfer.goroutine.address = current_goroutine(thread, user_registers(task));
 	advance_exchange(&transfer, config);
 }
 
