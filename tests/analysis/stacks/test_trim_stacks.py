@@ -144,3 +144,17 @@ def test_only_all_frames_show_addresses(all_frames: bool, names: list[str]) -> N
     [shown] = trim_stacks(table, {stack: 1}, all_frames)
 
     assert [table.frame(frame_id).symbol for frame_id in table.frames(shown)] == names
+
+
+@pytest.mark.parametrize(
+    ("callee", "names"), [("redis:serve", ["serve"]), ("k:vfs_read", ["[libc.so.6]", "vfs_read"])]
+)
+def test_unnamed_code_of_libc_that_starts_a_thread_gets_no_row(
+    callee: str, names: list[str]
+) -> None:
+    table = StackTable()
+    stack = table.stack_id([table.intern(frame(call)) for call in ("c:[unknown 0x20]", callee)])
+
+    (shown,) = trim_stacks(table, {stack: 1})
+
+    assert [table.frame(frame_id).symbol for frame_id in table.frames(shown)] == names
