@@ -330,6 +330,21 @@ async def test_a_count_per_operation_covers_only_the_time_in_which_operations_we
     assert await rows(state, tmp_path) == ["per s per op", "page-faults 720 3.0"]
 
 
+async def test_user_and_system_time_per_operation_add_up_too(tmp_path: Path) -> None:
+    state = state_with_targets("a")
+    for second, task_clock in (1, 280), (2, 320):
+        count(state, "a", "task-clock", task_clock, second)
+        times = {"user_seconds": 0.225, "system_seconds": 0.075}
+        state.apply(process_activity(START + second, 1.0, "a", 1, **times))
+    serve(state, 1, second=1)
+
+    assert (await rows(state, tmp_path))[1:4] == [
+        "task-clock 300 ms 280 ms",
+        "user time 225 ms 210 ms",
+        "system time 75 ms 70 ms",
+    ]
+
+
 async def test_there_is_no_count_per_operation_without_operations(tmp_path: Path) -> None:
     state = state_with_targets("a")
     count(state, "a", "page-faults", 300)
