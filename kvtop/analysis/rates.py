@@ -171,6 +171,11 @@ def per_operation(
     return amount / operations if operations else None
 
 
+def seconds_with_operations(state: RunState, start: float, end: float) -> float:
+    """Return how many seconds of a time range `per_operation` covers."""
+    return state.throughput.operations.known(start, end)[1]
+
+
 def combined_rate(
     state: RunState, counters: Mapping[str, Cumulative], start: float = -inf, end: float = inf
 ) -> float | None:

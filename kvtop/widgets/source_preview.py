@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from textwrap import dedent
 
 from textual.strip import Strip
 from typing_extensions import override
@@ -168,7 +169,8 @@ class SourcePreview(Pane):
         first = min(source.line - 1 - lines_above, len(source.lines) - height)
         first = max(first, source.first_known_line - 1)
         is_dark = self.app.current_theme.dark
-        for number, text in enumerate(source.lines[first : first + height], first + 1):
+        shown = dedent("\n".join(source.lines[first : first + height])).split("\n")
+        for number, text in enumerate(shown, first + 1):
             weight = function.lines.get(number, 0)
             share = f"{weight / function.total:>4.0%}" if weight else " " * 4
             gutter = self.styled([(share, "warn bold"), (f"{number:>5} ", "dim")])

@@ -93,7 +93,7 @@ async def test_the_smallest_pane_shows_the_hardware_counters(tmp_path: Path) -> 
         await run.text()
         lines = widget_text(run.app.shown.dashboard.perf_stat).splitlines()[1:6]
 
-    names = [line.strip("│").split()[0] for line in lines]
+    names = [line.split()[1] for line in lines]
     assert names == ["cycles", "instructions", "IPC", "cache-miss", "branch-miss"]
 
 
@@ -223,7 +223,7 @@ async def test_spare_lines_have_a_large_graph_whose_scale_reaches_its_peak(tmp_p
     async with WidgetApp(pane).run_test(size=(60, 7)) as pilot:
         await pilot.pause()
 
-        assert re.search(r"page-faults +100 .*\n.*page-faults ┈+ [345] k/s", widget_text(pane))
+        assert re.search(r"page-faults +100 .*\n.*page-faults ┈+ 0–[345] k/s", widget_text(pane))
 
 
 @pytest.mark.parametrize(
@@ -241,14 +241,14 @@ async def test_user_and_system_time_do_not_contradict_the_task_clock(
     assert (await rates(state, tmp_path))[1:3] == [f"user time {user}", f"system time {system}"]
 
 
-async def test_an_80_column_terminal_has_small_graphs(tmp_path: Path) -> None:
+async def test_a_95_column_terminal_has_small_graphs(tmp_path: Path) -> None:
     state = state_with_targets("a")
     for second in range(1, 31):
         count(state, "a", "context-switches", 3190, second)
         serve(state, 100, second)
     run = Run(tmp_path, state=state)
-    async with run.app.run_test(size=(80, 24)) as run.pilot:
-        assert re.search(rf"context-switches 3.19 k +32 +{CURVE}{{4}}", await run.text())
+    async with run.app.run_test(size=(95, 24)) as run.pilot:
+        assert re.search(rf"context-switches 3.19 k +32 +{CURVE}{{5}}", await run.text())
 
 
 async def test_a_finished_command_has_totals(tmp_path: Path) -> None:
@@ -328,6 +328,9 @@ async def test_a_count_per_operation_covers_only_the_time_in_which_operations_we
             serve(state, 100, second)
 
     assert await rows(state, tmp_path) == ["per s per op", "page-faults 720 3.0"]
+    run = Run(tmp_path, state=state)
+    async with run.app.run_test(size=(120, 40)) as run.pilot:
+        assert "per op over 3 s" in await run.text()
 
 
 async def test_user_and_system_time_per_operation_add_up_too(tmp_path: Path) -> None:

@@ -19,7 +19,7 @@ from typing_extensions import override
 from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.analysis.functions.source_locations import SourceLocator
 from kvtop.analysis.functions.tables import listed_functions, listed_symbols
-from kvtop.analysis.stacks.outer_frames import without_script_start
+from kvtop.analysis.stacks.outer_frames import without_boilerplate
 from kvtop.analysis.stacks.trim_stacks import is_hidden, trim_groups, trim_stacks
 from kvtop.app.screens.base import ProfileScreen
 from kvtop.model.profile.frames import Frame
@@ -210,7 +210,7 @@ class GraphScreen(ProfileScreen):
         self._held.pin(stack for counts in all_counts for stack in counts)
         trimmed = trim_groups(table, self._raw_groups[graph], all_frames)
         if not all_frames:
-            trimmed = without_script_start(table, trimmed)
+            trimmed = without_boilerplate(table, trimmed)
         parts = [*caption, "all frames" if all_frames else ""]
         graph.hides_frames = not all_frames
         graph.state.set_untrimmed({} if all_frames else self._raw_groups[graph])

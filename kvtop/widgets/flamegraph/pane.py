@@ -14,12 +14,13 @@ from kvtop.widgets.toolkit.border import Label, key_label, text_label
 from kvtop.widgets.tracks import is_live
 
 _LABEL_MARGIN_CELLS = 4
-_MIN_WIDTH_FOR_LEGEND = 76
+_MIN_WIDTH_FOR_LEGEND, _MIN_WIDTH_FOR_WHOLE_LEGEND = 76, 114
 _LEGEND = (
     *(("  █", "app"), (" application", "dim")),
-    *(("  █", "native"), (" library", "dim")),
+    *(("  █", "native"), (" libraries", "dim")),
     *(("  █", "kernel"), (" kernel", "dim")),
 )
+_REST_OF_LEGEND = (("  █ no symbols  highlighted: heaviest stack", "dim"),)
 
 
 class FlamegraphPane(LiveFlamegraph):
@@ -32,7 +33,8 @@ class FlamegraphPane(LiveFlamegraph):
         has_room = self.size.width >= _MIN_WIDTH_FOR_LEGEND
         if self.footer_height or self.palette.mono or not has_room:
             return title
-        return title._replace(spans=(*title.spans, *_LEGEND))
+        rest = _REST_OF_LEGEND if self.size.width >= _MIN_WIDTH_FOR_WHOLE_LEGEND else ()
+        return title._replace(spans=(*title.spans, *_LEGEND, *rest))
 
     @override
     def status_labels(self) -> Sequence[Label]:

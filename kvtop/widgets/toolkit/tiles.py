@@ -59,7 +59,7 @@ def _tile(graph: LargeGraph, width: int, height: int) -> list[list[Span]]:
     curves = graph.curves(DOTS_PER_COLUMN * width)
     highest = max((value or 0.0 for values, _ in curves for value in values), default=0.0)
     top = round_up(highest)
-    scale = f" {graph.scale_text(top)}" if highest else ""
+    scale = f" 0–{graph.scale_text(top)}" if highest else ""
     name = fit(f"{graph.name} ", max(0, min(width_of(graph.name) + 1, width - width_of(scale))))
     head = [[(name, "dim"), (GRID * (width - width_of(name + scale)), "faint"), (scale, "dim")]]
     if height >= _MIN_HEIGHT - 1:

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from kvtop.analysis.stacks.outer_frames import (
     OuterFunctions,
     with_kernel_as_one_frame,
-    without_script_start,
+    without_boilerplate,
 )
 from kvtop.model.profile.stacks import StackTable
 from tests.diagnosis.stacks import app, package
@@ -195,7 +195,20 @@ def test_a_snapshot_has_no_rows_for_a_script_that_only_calls_main(
         for names, weight in profile.items()
     }
 
-    inner = without_script_start(table, {"": counts})[""]
+    inner = without_boilerplate(table, {"": counts})[""]
 
     assert {" ".join(symbols_of(table, stack)) for stack in inner} == shown
     assert sum(inner.values()) == sum(counts.values())
+
+
+@pytest.mark.parametrize(("layers", "rows"), [(5, 6), (25, 1)])
+def test_a_snapshot_hides_middleware_that_pushes_the_view_off_the_screen(
+    layers: int, rows: int
+) -> None:
+    table = StackTable()
+    frames = [*(middleware(f"layer{depth}") for depth in range(layers)), app("view")]
+    counts = {table.stack_id(list(map(table.intern, frames))): 9}
+
+    [inner] = without_boilerplate(table, {"": counts})[""]
+
+    assert len(table.frames(inner)) == rows

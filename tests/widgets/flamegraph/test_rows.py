@@ -19,7 +19,7 @@ FILLED = FrameStyle(Style(color="#ffffff", bgcolor=RED), RED)
 UNFILLED = FrameStyle(Style(underline=True), None)
 
 
-def row(*edges: tuple[int, int], width: int = 12, style: FrameStyle = FILLED) -> Strip:
+def row(*edges: tuple[int, int], width: int = 12, style: FrameStyle = FILLED, fences=()) -> Strip:
     return draw_row(
         [Box(node, 0, x0, x1) for node, (x0, x1) in enumerate(edges) if x1 > x0],
         width,
@@ -28,6 +28,7 @@ def row(*edges: tuple[int, int], width: int = 12, style: FrameStyle = FILLED) ->
         lambda _: Style(),
         BACKGROUND,
         marks={},
+        fences=fences,
     )
 
 
@@ -44,7 +45,7 @@ def test_a_frame_has_no_label_rather_than_three_letters_of_it() -> None:
 
 
 def test_a_name_that_does_not_fit_stands_beside_its_box() -> None:
-    assert row((0, 3)).text == "  ▊name0    "
+    assert row((0, 3)).text == "  ▊←name0   "
 
 
 def test_a_name_beside_a_box_never_covers_the_next_box() -> None:
@@ -52,12 +53,16 @@ def test_a_name_beside_a_box_never_covers_the_next_box() -> None:
 
 
 def test_a_name_stands_to_the_left_if_only_that_side_has_room() -> None:
-    assert row((9, 12)).text == "    name0  ▊"
+    assert row((9, 12)).text == "   name0→  ▊"
 
 
 def test_two_names_in_one_gap_stay_apart() -> None:
-    assert row((0, 2), (14, 16), width=16).text == " ▊name0  name1 ▊"
-    assert row((0, 2), (12, 14), width=14).text == " ▊name0      ▊"
+    assert row((0, 2), (16, 18), width=18).text == " ▊←name0  name1→ ▊"
+    assert row((0, 2), (12, 14), width=14).text == " ▊←name0     ▊"
+
+
+def test_a_name_stays_within_the_graph_of_its_process() -> None:
+    assert row((3, 6), width=20, fences=[0, 8]).text.strip() == "▊"
 
 
 def test_neighbors_of_the_same_color_are_separated_by_the_background() -> None:
