@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from typing_extensions import override
 
 from kvtop.analysis.command.time_breakdown import RunAccount
-from kvtop.analysis.requests.attribution import slowest_requests
+from kvtop.analysis.requests.measured import slowest_requests
 from kvtop.analysis.requests.routes import Traffic, traffic_in
 from kvtop.analysis.requests.stages import Request
 from kvtop.analysis.wall_time.process_totals import ProcessTotals

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from kvtop.analysis.requests.attribution import measured_requests
+from kvtop.analysis.requests.measured import measured_requests
 from kvtop.analysis.requests.routes import measure_traffic
 from kvtop.analysis.timeline import timeline_of
 from kvtop.model.events import (

@@ -6,8 +6,9 @@ threads. Each of these is divided into stages (see `Stage`).
 
 For a server whose requests the kernel has timed, the steps are:
 
-1. `attribution` divides each observed request into stages. `observed` indexes the observations for
-   it. `event_loops`, `overtaking` and `goroutines` handle threads that serve many requests at once.
+1. `attribution` divides each observed request into stages, and `measured` caches the results.
+   `observed` indexes the observations. `event_loops`, `overtaking` and `goroutines` handle threads
+   that serve many requests at once.
 2. `routes` adds up the latencies by route. `table` divides a route's latency into rows, such as "on
    a CPU" or "calling postgres", in the proportions of the stages. `pools` adds the row for a worker
    pool.

@@ -8,8 +8,8 @@ from math import inf
 import pytest
 
 from kvtop.analysis.functions.app_frames import AppFunction
-from kvtop.analysis.requests.attribution import measured_requests
 from kvtop.analysis.requests.functions import FunctionFinder
+from kvtop.analysis.requests.measured import measured_requests
 from kvtop.analysis.requests.routes import measure_traffic
 from kvtop.analysis.requests.table import RouteTable
 from kvtop.model.events import Hop, KernelState, OnSocket, ThreadState

@@ -6,7 +6,7 @@ from math import inf
 
 import pytest
 
-from kvtop.analysis.requests.attribution import measured_requests
+from kvtop.analysis.requests.measured import measured_requests
 from kvtop.model.events import (
     KernelState,
     ObservedExchange,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from kvtop.analysis.requests.attribution import renamed_routes
+from kvtop.analysis.requests.measured import renamed_routes
 from kvtop.analysis.requests.routes import (
     CPU,
     FOR_WORKER,

@@ -6,7 +6,7 @@ from math import inf
 
 import pytest
 
-from kvtop.analysis.requests.attribution import (
+from kvtop.analysis.requests.measured import (
     MAX_SLOWEST_REQUESTS,
     measured_requests,
     slowest_requests,

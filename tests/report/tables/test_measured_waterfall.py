@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.analysis.requests.attribution import Attributor, measured_requests
+from kvtop.analysis.requests.attribution import Attributor
 from kvtop.analysis.requests.functions import FunctionFinder
+from kvtop.analysis.requests.measured import measured_requests
 from kvtop.model.events import Hop, KernelState
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.report.tables.waterfall import bars, lines, longest_step
