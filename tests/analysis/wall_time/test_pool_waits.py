@@ -59,6 +59,12 @@ def test_the_headline_says_for_whom_the_pool_works(program) -> None:
     )
 
 
+def test_the_closure_that_wraps_a_job_is_left_out_of_the_headline() -> None:
+    runner, job = IN_WORKER
+
+    assert tasks(worker=(runner, app("submit.<locals>.call"), job)).headline == tasks().headline
+
+
 def test_a_busy_thread_outside_of_the_pool_works_for_nobody() -> None:
     assert "pool" not in tasks(worker=(app("reindex"),)).headline
 
