@@ -46,7 +46,9 @@ def files(sizes: Sequence[int], rounds: int) -> Iterator[Line]:
 
 def _rows(data: Path, rounds: int, has_perl_scripts: bool) -> Iterator[Line]:
     text, folded, pprof = (data.with_suffix(suffix) for suffix in (".txt", ".folded", ".pprof"))
-    subprocess.run([*KVTOP, "flame", data, "-o", folded, "-o", pprof], capture_output=True)
+    subprocess.run(
+        [*KVTOP, "flame", data, "-o", folded, "-o", pprof], capture_output=True, check=True
+    )
     weights = [int(line.rpartition(" ")[2]) for line in folded.read_text().splitlines()]
     samples = f"{sum(weights):,} samples"
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import struct
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -224,6 +225,14 @@ def test_a_thread_name_that_looks_like_a_sample_shifts_no_answer(tmp_path: Path)
     path.write_bytes(perf_data(name, sample(7, 9, 5, *outside), sample(7, 8, 6, *in_app)))
 
     assert samples_of(path) == samples_of(plain_text(path))
+
+
+def test_a_limit_on_the_size_of_files_leaves_the_file_to_perf(tmp_path: Path) -> None:
+    (path := tmp_path / "perf.data").write_bytes(perf_data())
+    # Without -B, the limit would leave truncated bytecode files behind.
+    flame = sys.executable, "-B", "-m", "kvtop", "flame", path, "--format", "folded"
+
+    assert subprocess.check_output(["prlimit", "--fsize=500", *flame]).endswith(b" 3\n")
 
 
 def test_a_call_chain_that_is_longer_than_its_record_is_damage(tmp_path: Path) -> None:

@@ -23,8 +23,8 @@ from array import array
 from bisect import bisect_left, bisect_right, insort
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
-from itertools import chain, filterfalse, repeat
+from contextlib import contextmanager, suppress
+from itertools import chain, filterfalse, islice, repeat
 from operator import itemgetter, truediv
 from typing import IO, Any, NamedTuple
 
@@ -50,6 +50,8 @@ _MAX_GROWTH = 4
 """A copy that gets this many times as large as the original would not save any time."""
 _LINES_PER_BATCH = 20_000
 """How many frames get their source lines at once. They must fit in `SourceFrames`'s cache."""
+_MAX_SORTED_INSERTS = 100
+"""Inserting this many numbers into a sorted list takes about as long as sorting it again."""
 _SAMPLES_PER_BATCH = 20_000
 _EMPTY_SEGMENT = 1
 """The number of the segment without frames. Numbers start here, so that each is true."""
@@ -111,8 +113,8 @@ class _AddressSpace:
         self.context = context
         self.queries: dict[int, int] = {}
         """The number of the query for each address."""
-        self.addresses: list[int] = []
-        """The keys of ``queries``, sorted."""
+        self._sorted: list[int] = []
+        """The first keys of ``queries``, sorted. `forget` adds the others when it needs them."""
         self._forget_chains()
 
     def _forget_chains(self) -> None:
@@ -122,12 +124,18 @@ class _AddressSpace:
 
     def forget(self, start: int, length: int) -> bool:
         """Forget a range of addresses, and return whether any of them was known."""
-        replaced = slice(*(bisect_left(self.addresses, edge) for edge in (start, start + length)))
-        if not (addresses := self.addresses[replaced]):
+        new = list(islice(reversed(self.queries), len(self.queries) - len(self._sorted)))
+        if len(new) > _MAX_SORTED_INSERTS:
+            self._sorted = sorted(self._sorted + new)
+        else:
+            for address in new:
+                insort(self._sorted, address)
+        replaced = slice(*(bisect_left(self._sorted, edge) for edge in (start, start + length)))
+        if not (addresses := self._sorted[replaced]):
             return False
         for address in addresses:
             del self.queries[address]
-        del self.addresses[replaced]
+        del self._sorted[replaced]
         self._forget_chains()
         return True
 
@@ -405,7 +413,6 @@ class AbridgedFile:
             if address >= FIRST_CONTEXT:
                 raise _MarkerInSegment
             space.queries[address] = self._ask(sample, (space.context, address))
-            insort(space.addresses, address)
         queries = list(map(space.queries.__getitem__, reversed(addresses)))
         number = (space.leaves if is_leaf else space.callers)[packed] = len(self._segments)
         self._segments.append(_Segment(queries, space is not self._kernel and not is_leaf))
@@ -469,8 +476,14 @@ def _split(file: IO[bytes], size: int) -> Iterator[Record]:
     return chain.from_iterable(batches())
 
 
-def _memory_file() -> IO[bytes]:
+@contextmanager
+def _memory_file() -> Iterator[IO[bytes]]:
     try:
-        return os.fdopen(memfd_create("perf.data"), "w+b")
+        file = os.fdopen(memfd_create("perf.data"), "w+b")
     except OSError as error:
         raise CannotAbridge from error
+    try:
+        yield file
+    finally:
+        with suppress(OSError):  # Closing repeats a write that has failed, as under ``ulimit -f``.
+            file.close()
