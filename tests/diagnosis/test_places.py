@@ -302,3 +302,12 @@ def test_sleeps_on_adjacent_lines_get_a_row_each() -> None:
         ("fetch (shop.py:12)", 3),
         ("fetch (shop.py:13)", 2),
     ]
+
+
+def test_work_is_not_shown_below_the_line_at_which_its_caller_sleeps() -> None:
+    run = CommandRun("shop").waits(4, KernelState.SLEEP, app("poll", 11)).runs(2, app("load"))
+    run.runs(3, app("poll", 10), app("parse", 4))
+
+    texts = [row.text for row in run.diagnose().summary.outline]
+
+    assert texts[:2] == ["poll (shop.py)", "sleeping in poll (shop.py:11)"]

@@ -147,7 +147,8 @@ class OutlineWriter(Struct, frozen=True):
         return [
             Part(share * part.weight, part.category, (part.function._replace(line=line),))
             for line, share in part.lines.items()
-            if part.function and share * part.weight >= MIN_SHARE_OF_PART * self.outline.total
+            if part.category and part.function
+            if share * part.weight >= MIN_SHARE_OF_PART * self.outline.total
         ]
 
     def describe(
@@ -253,7 +254,7 @@ def without_ambiguous_line(part: Part, function: AppFunction) -> AppFunction:
     """Return ``function``, without its line if the time in ``part`` comes from several lines."""
     if _children_with_own_lines(part) and function.frame == part.chain[-1].frame:
         return function._replace(line=0)
-    if part.lines and part.function and function.frame == part.function.frame:
+    if part.lines and part.category and part.function and function.frame == part.function.frame:
         return function._replace(line=0)
     is_spread = isinstance(part.about, Row) and function.frame in part.about.on_several_lines
     return function._replace(line=0) if is_spread else function
@@ -276,7 +277,8 @@ def _children_with_own_lines(part: Part) -> list[Part]:
             children.append(replace(child, chain=(child.function, *child.chain)))
         else:
             children.append(child)
-    return children if len(lines - {0}) > 1 else []
+    known = lines - {0}
+    return children if len(known) > 1 or (known and part.lines) else []
 
 
 def _path(chain: Sequence[AppFunction], indices: Sequence[int]) -> str:
