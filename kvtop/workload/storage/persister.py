@@ -28,6 +28,7 @@ from kvtop.workload.raft.types import Entry, HardState, RaftSnapshot, Ready, Sna
 from kvtop.workload.storage import origin, wal
 from kvtop.workload.storage.directory import (
     REPLACE_NODE_HINT,
+    RESTORED_MARKER,
     lock_directory,
     make_directory,
     sync_directory,
@@ -179,6 +180,7 @@ class Persister:
     def __init__(self, directory: Path, segment_size: int = wal.SEGMENT_SIZE) -> None:
         """Create and lock the directory. Raises DirectoryInUse, OSError."""
         self._directory_lock = lock_directory(directory)
+        self._restored_marker = directory / RESTORED_MARKER
         self._log_directory = directory / "log"
         self._snapshot_directory = directory / "snapshots"
         for path in (self._log_directory, self._snapshot_directory):
@@ -216,9 +218,9 @@ class Persister:
         self._stopping = threading.Event()
 
     @property
-    def has_log(self) -> bool:
-        """Whether the directory has a WAL segment. `recover` creates the first one."""
-        return any(self._log_directory.glob("*.wal"))
+    def lacks_log(self) -> bool:
+        """Whether the directory has no WAL segment, although it was not just restored."""
+        return not (any(self._log_directory.glob("*.wal")) or self._restored_marker.exists())
 
     @property
     def segment_count(self) -> int:
@@ -282,6 +284,7 @@ class Persister:
             # The snapshot replaces the stored log. Without this record, the next entry would look
             # like a gap or a continuation of the old entries.
             self._write_batch(restart_record(meta.index))
+        self._restored_marker.unlink(missing_ok=True)
         seconds = time.monotonic() - started
         return Recovered(hard_state, self.snapshot, entries, scan.torn_bytes, seconds)
 
