@@ -58,6 +58,16 @@ def test_limits_and_timer_are_restored() -> None:
     assert signal.getitimer(signal.ITIMER_PROF) == (0, 0)
 
 
+def test_the_rlimit_ignores_a_drift_of_the_process_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    def limit() -> int:
+        return resource.getrlimit(resource.RLIMIT_CPU)[0]
+
+    usual, process_time = budget.run_limited(limit), time.process_time
+    monkeypatch.setattr(time, "process_time", lambda: process_time() + 100)
+
+    assert budget.run_limited(limit) == pytest.approx(usual, abs=1)
+
+
 @pytest.mark.live
 def test_a_call_that_holds_the_gil_is_ended_without_a_core_file(tmp_path: Path) -> None:
     code = (
