@@ -130,6 +130,13 @@ class ScreenApp(SurvivesErrors, HasKeys, BaseApp[int]):
                 raise
 
     @override
+    def notify(self, message: str, **options: Any) -> None:
+        """Show a toast. It replaces one with the same text, so that a repeated key stacks none."""
+        for toast in [toast for toast in self._notifications if toast.message == message]:
+            self._unnotify(toast, refresh=False)
+        super().notify(message, **options)
+
+    @override
     def _handle_exception(self, error: Exception) -> None:
         """Show an error from a key, message, timer or worker, instead of exiting like Textual."""
         if isinstance(error, WorkerFailed) and isinstance(error.error, Exception):

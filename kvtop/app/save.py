@@ -21,6 +21,7 @@ from kvtop.app.saved_files import (
     timestamped_path,
 )
 from kvtop.app.screens.flamegraph import FlamegraphScreen
+from kvtop.app.screens.function import FunctionScreen
 from kvtop.app.screens.route import RouteGraphScreen
 from kvtop.app.shown_run import ShownRun
 from kvtop.formats.recording.meta import RecordingError
@@ -114,6 +115,10 @@ def _request_or_warn(run: ShownRun, live_scope: Scope) -> SaveRequest | None:
 def _request(run: ShownRun, live_scope: Scope) -> SaveRequest:
     """Build a `SaveRequest` for the displayed graph, or else for CPU samples in ``live_scope``."""
     state, screen = run.state, run.top
+    if isinstance(screen, FunctionScreen) and screen.callers.snapshot is not None:
+        # The function was opened from a snapshot, and its numbers are that snapshot's.
+        graphs = [below for below in run.app.screen_stack if isinstance(below, FlamegraphScreen)]
+        screen = graphs[-1] if graphs else screen
     subject, event = run.label, shown_event(state.perf)
     if isinstance(screen, FlamegraphScreen) and screen.difference is None:
         scope, unit = screen.shown_scope, screen.flamegraph.unit

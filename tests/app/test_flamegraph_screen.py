@@ -450,13 +450,24 @@ async def test_a_saved_flamegraph_opens_with_the_frames_of_the_screen(
         assert ("<title>_start (" in run.session.saved_paths[0].read_text()) is has_all_frames
 
 
-async def test_s_saves_the_snapshot_not_the_newest_samples(tmp_path: Path) -> None:
+@pytest.mark.parametrize("keys", [(), ("down", "enter", "enter")], ids=["graph", "function"])
+async def test_s_saves_the_snapshot_not_the_newest_samples(
+    tmp_path: Path, keys: tuple[str, ...]
+) -> None:
     async with flamegraph(tmp_path, c_program()) as (run, _):
         add_samples(run.session.state, {"main later": 500}, seconds=10)
 
-        await run.press("s")
+        await run.press(*keys, "s")
 
         assert sum(saved_stacks(run.session.saved_paths[0]).values()) == 100
+
+
+async def test_a_repeated_key_does_not_stack_its_toast(tmp_path: Path) -> None:
+    async with dashboard(tmp_path, c_program()) as run:
+        for _ in range(3):
+            await run.press("T")
+
+        assert len(run.toasts().splitlines()) == 1
 
 
 @pytest.mark.parametrize("name", ["perf.folded", "perf.svg"])

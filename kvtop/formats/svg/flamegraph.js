@@ -522,6 +522,7 @@
     const endOfPath = slashes.pop() ?? 0;
     const tails = indexes
       .filter((index) => index >= endOfPath && endsScope(index))
+      .filter((index) => !/^\\(x[0-9a-f]{2}|u[0-9a-f]{4})/.test(name.slice(index, index + 6)))
       .map((index) => name.slice(index + 1))
       .filter((tail) => tail && !ANONYMOUS_PART.test(unmaskOperators(tail)));
     return [...slashes.map((index) => `…${name.slice(index)}`), ...tails];

@@ -32,6 +32,8 @@ _ANONYMOUS_PART = re.compile(
     r"[<.:]|\{(?!\w+:\d)|(func|abi|v)?\d+(\W|$)"
     r"|(run|call|apply|(_M_)?invoke|execute|poll|py|operator\(\))$"
 )
+_ESCAPE = re.compile(r"\\(x[0-9a-f]{2}|u[0-9a-f]{4})")
+"""An escaped character. Its backslash does not end a namespace, as one of PHP does."""
 _RUST_IMPL = re.compile(r"(?<![\w:])[\w:]*<impl (?:[\w:]+ for )?([^<> ]+)>")
 _RUST_TYPE = re.compile(r"^<&?(?:mut )?([\w:]+)(?: as [^<>]+)?>(?=::)")
 """Captures the type in ``<shop::Cart as core::fmt::Debug>::fmt``, which is more informative than
@@ -129,7 +131,12 @@ def _ever_shorter_names(symbol: str, width: int) -> Iterator[str]:
             return
         ends_scope = token in "./\\#" or name.startswith("::", index - 1)
         tail = name[index + 1 :]
-        if ends_scope and tail and not _ANONYMOUS_PART.match(tail):
+        if (
+            ends_scope
+            and tail
+            and not _ESCAPE.match(name, index)
+            and not _ANONYMOUS_PART.match(tail)
+        ):
             if method := _METHOD.fullmatch(scoped):
                 letters = width - len(method["rest"]) - 1
                 if letters >= _MIN_LETTERS_OF_CLASS:

@@ -133,3 +133,7 @@ def test_a_name_that_says_nothing_by_itself_keeps_its_owner(symbol: str, short: 
 )
 def test_a_shortened_method_keeps_its_class(symbol: str, short: str) -> None:
     assert shorten(symbol, 20) == short
+
+
+def test_a_name_is_not_cut_at_the_backslash_of_an_escape() -> None:
+    assert shorten(r"report\x07t", 7) == "report…"
