@@ -227,6 +227,15 @@ def test_a_thread_name_that_looks_like_a_sample_shifts_no_answer(tmp_path: Path)
     assert samples_of(path) == samples_of(plain_text(path))
 
 
+def test_a_truncated_piped_recording_says_so(reloads: list[Path], tmp_path: Path) -> None:
+    path = recorded(tmp_path, f"-z -g {CLOCK}", reloads[:2], is_piped=True)
+    assert not any("only part" in note for note in open_profile(str(path)).notes)
+    path = recorded(tmp_path, f"-g {CLOCK}", reloads[:2], is_piped=True)
+    path.write_bytes(path.read_bytes()[:-3])
+
+    assert any("only part" in note for note in open_profile(str(path)).notes)
+
+
 def test_a_limit_on_the_size_of_files_leaves_the_file_to_perf(tmp_path: Path) -> None:
     (path := tmp_path / "perf.data").write_bytes(perf_data())
     # Without -B, the limit would leave truncated bytecode files behind.
