@@ -133,7 +133,8 @@ def call_tree(groups: Groups, table: StackTable, reverse: bool = False) -> CallT
         character_by_id[frame_id] = characters[frame]
     encoded = "".join(map(character_by_id.__getitem__, frame_ids))
 
-    stack_ends = accumulate(len(stack) // frame_ids.itemsize for stack in packed_stacks)
+    bytes_per_frame = frame_ids.itemsize
+    stack_ends = accumulate(len(stack) // bytes_per_frame for stack in packed_stacks)
     paths: list[tuple[str, int, str, int]] = []
     start = 0
     for name, counts in groups.items():
@@ -142,6 +143,7 @@ def call_tree(groups: Groups, table: StackTable, reverse: bool = False) -> CallT
             path = encoded[start:end]
             start = end
             paths.append((prefix + (path[::-1] if reverse else path), weight, name, stack))
+    del frame_ids, encoded  # The tree needs the memory.
     paths.sort()
     return _tree_from_paths([*frames, ROOT_FRAME], paths)
 
@@ -174,7 +176,9 @@ def _tree_from_paths(frames: list[Frame], paths: list[tuple[str, int, str, int]]
         leaves[group][stack] = len(self_weights)
         self_weights.append(weight)
         previous = path
-    frame_indexes = [len(frames) - 1, *map(ord, "".join(new_nodes))]
+    # Unlike ord, this lookup does not make a new int object for each of millions of nodes.
+    index_of = {chr(index): index for index in range(len(frames) - 1)}
+    frame_indexes = [len(frames) - 1, *map(index_of.__getitem__, "".join(new_nodes))]
     totals = _totals(depths, self_weights)
     return CallTree(frames, frame_indexes, depths, self_weights, totals, dict(leaves))
 
