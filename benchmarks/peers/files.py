@@ -58,7 +58,12 @@ def _rows(data: Path, rounds: int, has_perl_scripts: bool) -> Iterator[Line]:
     )
     if has_perl_scripts:
         with text.open("wb") as output:
-            subprocess.run(["perf", "script", "--no-inline", "-i", data], stdout=output, check=True)
+            subprocess.run(
+                ["perf", "script", "--no-inline", "-i", data],
+                stdout=output,
+                stderr=subprocess.DEVNULL,
+                check=True,
+            )
         collapse = PERL_SCRIPTS[0]
         yield race(
             f"perf's text of {samples} to folded stacks",
