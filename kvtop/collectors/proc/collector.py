@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterator, Sequence
 from msgspec.structs import replace
 
 from kvtop.collectors.base import StatusReporter
+from kvtop.collectors.proc.disks import DiskMonitor
 from kvtop.collectors.proc.growth import GrowthWatch
 from kvtop.collectors.proc.machine import MachineMonitor
 from kvtop.collectors.proc.overhead import OverheadMeter
@@ -96,6 +97,7 @@ class ActivityCollector(StatusReporter):
         self._sockets = sockets or Sockets()
         self._interval = interval
         self._machine = MachineMonitor() if measures_machine else None
+        self._disks = DiskMonitor()
         self._machine_writes = MachineWrites.read()
         self._latest_stats: dict[int, ProcStat] = {}
         self._processes: dict[int, ProcessMonitor] = {}
@@ -316,7 +318,7 @@ class ActivityCollector(StatusReporter):
         network_pid = next(iter(self._processes), 0)
         activity = self._machine.read(now, interval, target_pids, network_pid)
         if activity is not None:
-            emit(activity)
+            emit(self._disks.add_to(activity))
 
     def _start_monitoring(self, label: str, stat: ProcStat, now: float) -> None:
         pid = stat.pid

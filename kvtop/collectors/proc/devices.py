@@ -7,22 +7,15 @@ from collections.abc import Container
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
-from typing import NamedTuple
 
 import psutil
 from msgspec import Struct
 from msgspec.structs import replace
 
+from kvtop.collectors.proc.disks import DiskMonitor
 from kvtop.model.events import MachineActivity
-from kvtop.util.sanitize import safe_text
 
 _BYTES_PER_MEGABIT = 125_000
-
-
-class _Disk(NamedTuple):
-    read_bytes: float
-    written_bytes: float
-    busy_seconds: float
 
 
 class _Interface(Struct, frozen=True):
@@ -34,30 +27,12 @@ class DeviceMonitor:
     """Adds memory, disk and network statistics to a `MachineActivity`."""
 
     def __init__(self) -> None:
-        self._disks = _read_disks()
+        self._disks = DiskMonitor()
         self._interfaces = _read_interfaces()
 
     def add_to(self, activity: MachineActivity) -> MachineActivity:
         """Return ``activity`` with memory use, and disk and network rates since the last call."""
-        return self._with_network(self._with_disks(_with_memory(activity)))
-
-    def _with_disks(self, activity: MachineActivity) -> MachineActivity:
-        previous, self._disks = self._disks, _read_disks()
-        added = {
-            name: _Disk(*(max(0, now - then) for now, then in zip(disk, old, strict=True)))
-            for name, disk in self._disks.items()
-            if (old := previous.get(name)) is not None
-        }
-        if not added:
-            return activity
-        busiest = max(added, key=lambda name: added[name].busy_seconds)
-        return replace(
-            activity,
-            disk=safe_text(busiest),
-            disk_busy_share=min(1.0, added[busiest].busy_seconds / activity.interval),
-            disk_read_rate=sum(disk.read_bytes for disk in added.values()) / activity.interval,
-            disk_write_rate=sum(disk.written_bytes for disk in added.values()) / activity.interval,
-        )
+        return self._with_network(self._disks.add_to(_with_memory(activity)))
 
     def _with_network(self, activity: MachineActivity) -> MachineActivity:
         previous, self._interfaces = self._interfaces, _read_interfaces()
@@ -88,22 +63,6 @@ def _with_memory(activity: MachineActivity) -> MachineActivity:
     )
 
 
-def _read_disks() -> dict[str, _Disk]:
-    """Return the counters of physical disks.
-
-    Partitions and mapped devices are excluded, because their bytes would be counted twice.
-    """
-    try:
-        disks = psutil.disk_io_counters(perdisk=True, nowrap=False)
-    except (OSError, NotImplementedError):
-        return {}
-    return {
-        name: _Disk(disk.read_bytes, disk.write_bytes, disk.busy_time / 1000)
-        for name, disk in disks.items()
-        if _is_hardware("block", name.replace("/", "!"))
-    }
-
-
 def _read_interfaces() -> dict[str, _Interface]:
     """Return the counters of physical interfaces, or else virtual ones, as in a container.
 
@@ -118,9 +77,7 @@ def _read_interfaces() -> dict[str, _Interface]:
         for name, traffic in counters.items()
         if name != "lo"
     }
-    real = {
-        name: interface for name, interface in interfaces.items() if _is_hardware("class/net", name)
-    }
+    real = {name: interface for name, interface in interfaces.items() if _is_hardware(name)}
     chosen = real or interfaces
     return {name: chosen[name] for name in chosen if not _is_counted_by_other(name, chosen)}
 
@@ -148,9 +105,9 @@ def _master_of(interface: str) -> str:
 
 
 @lru_cache(maxsize=4096)
-def _is_hardware(directory: str, name: str) -> bool:
+def _is_hardware(interface: str) -> bool:
     with suppress(OSError):
-        return Path("/sys", directory, name, "device").exists()
+        return Path("/sys/class/net", interface, "device").exists()
     return False
 
 
@@ -158,7 +115,7 @@ def _is_hardware(directory: str, name: str) -> bool:
 def _link_rate(interface: str) -> float:
     """Return a link's speed in bytes per second, or 0 if it is down or virtual."""
     with suppress(OSError, ValueError):
-        if _is_hardware("class/net", interface):
+        if _is_hardware(interface):
             megabits = int(Path("/sys/class/net", interface, "speed").read_text())
             return max(0, megabits) * _BYTES_PER_MEGABIT
     return 0.0

@@ -31,6 +31,7 @@ from kvtop.config.settings import UsageError
 from kvtop.diagnosis.model import Finding
 from kvtop.model.profile.diff import Noise
 from kvtop.model.profile.statistics import DEFAULT_CONFIDENCE
+from kvtop.util.formatting import size_text
 
 _NOTEWORTHY_DETECTABLE_CHANGE = 0.1
 """If no cause is found, a note warns when share changes above this could go undetected."""
@@ -166,8 +167,13 @@ def _input_notes(pair: Pair) -> Iterator[str]:
 def _notes_on_unequal_runs(pair: Pair, metrics: Sequence[MetricChange]) -> Iterator[str]:
     if any(row.is_major_failure for row in metrics):
         yield "the side with more failures may have done less, so nothing counts in its favor"
-    if host := pair.busier_host:
-        before, after = (host.quiet, host.busy) if host.is_after else (host.busy, host.quiet)
+    if (host := pair.busier_host) is None:
+        return
+    before, after = (host.quiet, host.busy) if host.is_after else (host.busy, host.quiet)
+    if host.has_busier_disk:
+        old, new = (size_text(load.disk_rate_of_others) for load in (before, after))
+        yield f"other programs moved at least {new} a second on the disks, instead of {old}"
+    if host.has_busier_cpus:
         yield (
             f"other programs used {after.share_of_others:.0%} of the host's CPUs instead of "
             f"{before.share_of_others:.0%}, and a second of CPU time took {after.slowdown:.1f} s "

@@ -1,19 +1,22 @@
-"""Finds out whether other programs took more CPU time from one side than from the other.
+"""Finds out whether other programs took more CPU or disk time from one side of a comparison.
 
 A busier host slows every block of a run alike, so significance tests do not notice it. A host
 counts as busier only if the program waited longer for a CPU and other programs used more of the
-host. Run-queue delay alone also rises if the program adds threads.
+host. Run-queue delay alone also rises if the program adds threads. Likewise, a disk counts as
+busier only if the program waited for it while other programs kept it busy.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from math import nan
 from statistics import fmean, median
 
 from msgspec import Struct
 from msgspec.structs import astuple
 
 from kvtop.analysis.rates import cpu_cores, machine_rate
+from kvtop.model.events import ThreadState
 from kvtop.model.state.run_state import RunState
 
 _MIN_RATIO_OF_SLOWDOWNS = 1.25
@@ -35,6 +38,17 @@ up.
 """
 _MAX_WAKE_UPS = 10
 """The assumed maximum number of times that one request waits for a CPU, across all processes."""
+_MIN_BUSY_SHARE_OF_DISK = 0.5
+"""The share of the time in which a disk must have had requests to count as busy."""
+_MIN_SHARE_OF_DISK_WAITS = 0.25
+"""The share of its active time that a program must have waited for a busy disk."""
+_MAX_WRITE_AMPLIFICATION = 10
+"""The most bytes that a file system writes for each byte of a program. A sync of one page also
+writes several pages of the journal, which the kernel does not charge to the program."""
+_MIN_DISK_RATE_OF_OTHERS = 5e6
+"""Bytes per second that other programs must have moved. A host's logs and journals are less."""
+_MIN_RATIO_OF_DISK_TRAFFIC = 2
+"""A disk counts as busier only if other programs moved this many times as many bytes."""
 
 
 class HostLoad(Struct, frozen=True):
@@ -49,11 +63,23 @@ class HostLoad(Struct, frozen=True):
     delayed_threads: float
     """The mean number of the program's threads that waited in the run queue or for the
     hypervisor."""
+    disk_busy_share: float = 0.0
+    """The share (0..1) of the time in which the busiest disk had a request."""
+    disk_rate_of_others: float = 0.0
+    """The bytes per second to and from all disks that the program cannot have caused."""
+    disk_wait_share: float = 0.0
+    """The share of the program's active time in which it waited for a disk."""
 
     @property
     def slowdown(self) -> float:
         """The factor by which waiting for a CPU slowed the program; 1 means no waiting."""
         return 1 + self.delayed_threads / self.running_threads
+
+
+_UNKNOWN_LOAD = HostLoad(
+    utilization=nan, share_of_others=nan, running_threads=1, delayed_threads=nan
+)
+"""A load whose CPUs are neither busier nor quieter than any others."""
 
 
 class BusierHost(Struct, frozen=True):
@@ -62,6 +88,16 @@ class BusierHost(Struct, frozen=True):
     is_after: bool
     busy: HostLoad
     quiet: HostLoad
+
+    @property
+    def has_busier_cpus(self) -> bool:
+        """Whether other programs took more CPU time from the program."""
+        return _has_busier_cpus(self.busy, self.quiet)
+
+    @property
+    def has_busier_disk(self) -> bool:
+        """Whether other programs made the program wait longer for a disk."""
+        return _has_busier_disk(self.busy, self.quiet)
 
     def could_stretch(self, shorter_seconds: float, longer_seconds: float) -> bool:
         """Return whether CPU contention could turn the shorter wait into the longer one."""
@@ -77,8 +113,13 @@ class BusierHost(Struct, frozen=True):
         return could_queue or self.could_stretch(shorter_seconds, longer_seconds / _MAX_WAKE_UPS)
 
 
-def read_host_load(state: RunState, start: float, end: float) -> HostLoad | None:
-    """Return the load in a time range, or None if the host or the threads were not measured."""
+def read_host_load(
+    state: RunState, start: float, end: float, waits: Mapping[str, float]
+) -> HostLoad | None:
+    """Return the load in a time range, or None if the host or the threads were not measured.
+
+    ``waits`` is the program's time in each active thread state, in any unit.
+    """
     readings = [
         reading
         for history in state.activity.processes.values()
@@ -101,8 +142,18 @@ def read_host_load(state: RunState, start: float, end: float) -> HostLoad | None
     overhead = [own.cpu_percent / 100 for own in state.overhead_history if start < own.time <= end]
     program_cores = max(cpu_cores(state, start, end) or 0.0, running / seconds)
     other_cores = max(0.0, busy_cores - program_cores - fmean(overhead or [0.0]))
+    own_bytes = sum(one.io.disk_read_bytes + (one.io.disk_written_bytes or 0) for one in readings)
+    disk_rate = machine_rate(
+        state, lambda one: one.disk_read_rate + one.disk_write_rate, start, end
+    )
     return HostLoad(
-        busy_cores / cpus, other_cores / cpus, running / seconds, (queued + stolen) / seconds
+        busy_cores / cpus,
+        other_cores / cpus,
+        running / seconds,
+        (queued + stolen) / seconds,
+        machine_rate(state, lambda machine: machine.disk_busy_share, start, end) or 0.0,
+        max(0.0, (disk_rate or 0.0) - _MAX_WRITE_AMPLIFICATION * own_bytes / seconds),
+        waits.get(ThreadState.DISK, 0.0) / (sum(waits.values()) or 1),
     )
 
 
@@ -111,24 +162,30 @@ def find_busier_host(
 ) -> BusierHost | None:
     """Return the side whose host was busier, judged by the median of each side's runs.
 
-    Return None if the loads are similar, or if either is unknown.
+    Return None if the loads are similar. If one is unknown, as for a very short command, only a
+    busy disk can make the other side the busier one.
     """
     old, new = _typical_load(before), _typical_load(after)
-    if old is None or new is None:
-        return None
-    if _is_busier(new, old):
-        return BusierHost(is_after=True, busy=new, quiet=old)
-    if _is_busier(old, new):
-        return BusierHost(is_after=False, busy=old, quiet=new)
-    return None
+    sides = BusierHost(True, busy=new, quiet=old), BusierHost(False, busy=old, quiet=new)
+    by_disk = next((side for side in sides if side.has_busier_disk), None)
+    return by_disk or next((side for side in sides if side.has_busier_cpus), None)
 
 
-def _typical_load(loads: Sequence[HostLoad | None]) -> HostLoad | None:
+def _typical_load(loads: Sequence[HostLoad | None]) -> HostLoad:
     known = [astuple(load) for load in loads if load is not None]
-    return HostLoad(*map(median, zip(*known, strict=True))) if known else None
+    return HostLoad(*map(median, zip(*known, strict=True))) if known else _UNKNOWN_LOAD
 
 
-def _is_busier(load: HostLoad, other: HostLoad) -> bool:
+def _has_busier_disk(load: HostLoad, other: HostLoad) -> bool:
+    return (
+        load.disk_busy_share >= _MIN_BUSY_SHARE_OF_DISK
+        and load.disk_rate_of_others > _MIN_DISK_RATE_OF_OTHERS
+        and load.disk_rate_of_others > _MIN_RATIO_OF_DISK_TRAFFIC * other.disk_rate_of_others
+        and load.disk_wait_share >= max(_MIN_SHARE_OF_DISK_WAITS, other.disk_wait_share)
+    )
+
+
+def _has_busier_cpus(load: HostLoad, other: HostLoad) -> bool:
     # A program that computes less has more delay per CPU second, but not more in total.
     waits_longer = (
         load.slowdown >= _MIN_RATIO_OF_SLOWDOWNS * other.slowdown

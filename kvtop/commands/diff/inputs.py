@@ -379,7 +379,7 @@ def _run_with_blocks(path: str, profile: Profile, state: RunState, selection: Se
         offered_loads=frozenset(
             (load.clients, load.target_rate) for load in state.throughput.intervals if load.clients
         ),
-        host_load=read_host_load(state, start, end),
+        host_load=read_host_load(state, start, end, whole.waits or {}),
         routes=read_routes(state, run_start),
         possible_excess={} if traffic is None else possible_excess(traffic),
         port_routes=frozenset(route.name for route in routes if route.is_port),

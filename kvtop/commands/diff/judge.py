@@ -24,6 +24,7 @@ from kvtop.commands.diff.metrics import MIN_NOTABLE_RATIO, Judgment, MetricChang
 from kvtop.commands.diff.model import CPU_PER_OPERATION, CPU_TIME, LATENCIES, RUN_TIME, Pair
 from kvtop.commands.diff.routes import RouteChange
 from kvtop.commands.diff.run_time import Seconds
+from kvtop.model.events import ThreadState
 
 
 class Judge(Struct, frozen=True):
@@ -71,11 +72,16 @@ class Judge(Struct, frozen=True):
     def _could_be_host(self, row: MetricChange) -> bool:
         """Return whether a busier host, and not the program, could explain a metric's change."""
         host, metric = self.pair.busier_host, row.metric
-        if host is None or row.is_shown_by_work or metric.role is Role.FAILURE:
+        if host is None or metric.role is Role.FAILURE:
+            return False
+        is_slower_there = row.is_worse == host.is_after and row.is_worse not in self.added_work
+        if host.has_busier_disk and metric.role.is_outcome and is_slower_there:
+            return True
+        if row.is_shown_by_work or not host.has_busier_cpus:
             return False
         if metric.better is None and metric.role is not Role.THROUGHPUT:
             return not self.added_work  # A busy host can raise or lower CPU use and waits.
-        if row.is_worse != host.is_after or row.is_worse in self.added_work:
+        if not is_slower_there:
             return False
         if metric.name in LATENCIES:
             latencies = sorted((row.change.before.value, row.change.after.value))
@@ -108,13 +114,15 @@ def changes_of_work(
 
     ``routes`` must exclude the routes whose change a busier host explains.
     """
-    changes = {route.is_worse for route in routes}
+    pair, changes = normalizer.pair, {route.is_worse for route in routes}
     for row in metrics:
         is_cpu = (
-            row.metric.name == normalizer.pair.term_for(CPU_PER_OPERATION) and row.metric.better
+            row.metric.name in (pair.term_for(CPU_PER_OPERATION), CPU_TIME) and row.metric.better
         )
         if is_cpu and row.ratio > MAX_DRIFT and row.is_beyond_noise(alpha):
             changes.add(row.is_worse)
+    if pair.per_run and pair.busier_host and pair.busier_host.has_busier_disk:
+        return changes  # The time of a command's functions includes their waits for the disk.
     if culprit is not None and _is_beyond_drift(normalizer, culprit.function, alpha):
         changes.add(culprit.function.total_time.delta > 0)
     return changes
@@ -135,6 +143,10 @@ def _is_beyond_drift(normalizer: Normalizer, function: FunctionChange, alpha: fl
 def is_explained_by_host(route: RouteChange, host: BusierHost | None) -> bool:
     """Return whether a busier host could explain the change of a route."""
     if host is None or route.of_calls or route.is_worse != host.is_after:
+        return False
+    if host.has_busier_disk and route.row.larger.state is not ThreadState.ON_CPU:
+        return True
+    if not host.has_busier_cpus:
         return False
     if not route.is_own_wait:  # Queueing delay is unbounded, and CPU time is compared by function.
         return True

@@ -273,7 +273,7 @@ class MachineActivity(Struct, frozen=True):
 
     The /proc collector emits this along with `ProcessActivity`, normally once a second. If the
     machine itself is the target, the machine collector does so instead. Only the machine collector
-    measures ``memory_total`` and the fields after it.
+    measures ``memory_total`` and the fields after it, except for those of the disks.
     """
 
     time: float

@@ -37,6 +37,29 @@ def test_the_same_code_on_a_quieter_host_is_not_better() -> None:
     )
 
 
+SYNCING = replace(QUIET, disk_busy_share=0.3, disk_wait_share=0.6)
+BUSY_DISK = replace(QUIET, disk_busy_share=1.0, disk_rate_of_others=3e8, disk_wait_share=0.9)
+
+
+def test_the_same_code_beside_a_program_that_keeps_the_disk_busy_is_not_worse() -> None:
+    comparison = compared(Service(host=SYNCING), Service(latency=0.2, host=BUSY_DISK))
+
+    assert headline(comparison) == (
+        "Unclear: p50 200 ms instead of 10 ms; the new run had a busier host"
+    )
+
+
+@pytest.mark.parametrize(
+    "host",
+    [replace(BUSY_DISK, disk_rate_of_others=0), replace(BUSY_DISK, disk_wait_share=0)],
+    ids=["its own syncs", "a disk that it does not wait for"],
+)
+def test_a_busy_disk_is_no_excuse_if_it_is(host: HostLoad) -> None:
+    assert headline(compared(Service(host=SYNCING), Service(latency=0.2, host=host))) == (
+        "Worse: p50 200 ms instead of 10 ms"
+    )
+
+
 def test_more_work_is_worse_on_a_busier_host_too() -> None:
     after = replace(SLOWED, cpu={"parse": 0.008, "render": 0.002})
 
