@@ -106,6 +106,15 @@ def choice(*names: str) -> Callable[[str], str]:
     return parse
 
 
+TRACE_VIEWS = ("syscalls", "locks", "disk", "memory")
+
+
+def trace_views(text: str) -> tuple[str, ...]:
+    """Parse a comma-separated list of `TRACE_VIEWS`, in which ``all`` stands for each of them."""
+    names = {choice(*TRACE_VIEWS, "all")(name.strip()) for name in text.split(",")}
+    return tuple(name for name in TRACE_VIEWS if name in names or "all" in names)
+
+
 def boolean(text: str) -> bool:
     """Parse the usual spellings of true and false. An empty string is false."""
     if text.lower() in {"1", "true", "yes", "on"}:

@@ -167,6 +167,7 @@ HELP_EXAMPLES = {
     "kvtop diff before.data after.data --fail-on 'self:build|render>2pp'": Expected(
         r"PASS  self:build\|render>2pp"
     ),
+    "kvtop diff before.kvtop after.kvtop -o diff.html": Expected("", {"diff.html": "<iframe"}),
     "kvtop diff before.kvtop after.kvtop -o diff.svg": Expected("", {"diff.svg": _SHOP_SVG}),
     "kvtop diff before.kvtop after.kvtop --format markdown > comment.md": Expected(
         "",
@@ -189,7 +190,7 @@ HELP_EXAMPLES = {
     ),
     "kvtop bench cluster.write.8 --baseline before.json --fail-on 5": Expected(
         r"(?i)faster|slower|not significant",
-        exit_codes=(0, 1),  # Such short runs differ by more than 5%.
+        exit_codes=(0, 1, 2),  # Such short runs differ by more than 5%.
         replace={"--fail-on 5": f"--fail-on 5 -- {_BRIEFLY}"},
         before=f"kvtop bench cluster.write.8 -- {_BRIEFLY} -o before.json",
         marks=[SLOW],

@@ -61,6 +61,14 @@ class SyscallCounter:
         """Whether the first count is complete."""
         return self._counted is not None
 
+    @property
+    def counted_rate(self) -> float:
+        """The calls per second during the newest count, or 0 before the first."""
+        if self._counted is None:
+            return 0.0
+        first, last = self._counted
+        return (last.calls - first.calls) / (last.time - first.time)
+
     def read_rate(self) -> float | None:
         """Return the recent calls per second, or None if that is unknown."""
         previous, self._previous = self._previous, self._read()
@@ -73,7 +81,7 @@ class SyscallCounter:
         if io_calls > _MIN_SHARE_OF_IO * calls and now.io_calls > previous.io_calls:
             io_rate = (now.io_calls - previous.io_calls) / (now.time - previous.time)
             return calls / io_calls * io_rate
-        return calls / (last.time - first.time)
+        return self.counted_rate
 
     def close(self) -> None:
         """Stop counting."""

@@ -44,6 +44,9 @@ class MemoryAccesses(RestartingCollector):
         """Set once it is known whether this machine can sample memory accesses."""
         self._has_result = asyncio.Event()
 
+    def start_window(self) -> None:
+        """Do nothing. A table of shares does not depend on the time without samples."""
+
     def keep_whole_run(self) -> None:
         """Do nothing. Each table has the shares of one recording, and says how long that was."""
 

@@ -13,7 +13,11 @@ from msgspec.structs import replace
 
 from kvtop.analysis.requests.attribution import MIN_REPEATED_CALLS
 from kvtop.commands.diff.culprit import Culprit
-from kvtop.commands.diff.diagnosed_cause import findings_only_in, findings_with_more_time
+from kvtop.commands.diff.diagnosed_cause import (
+    finding_about,
+    findings_only_in,
+    findings_with_more_time,
+)
 from kvtop.commands.diff.functions import MAX_DRIFT, Basis, Normalizer
 from kvtop.commands.diff.load import LoadChange
 from kvtop.commands.diff.metrics import Judgment, MetricChange, Role
@@ -41,8 +45,17 @@ class Conclusion(Struct, frozen=True):
     culprit: Culprit | None = None
     """The responsible function. The headline names it only if `route` and `wait` are None."""
     diagnosed: Finding | None = None
-    """The cause from the slower side's diagnosis, if the comparison itself names another function
-    or none."""
+    """The slower side's finding about the cause of a large change."""
+
+    @property
+    def measured_function(self) -> str | None:
+        """The symbol of the function that `route` or `culprit` names as the cause, if any."""
+        if self.route is not None:
+            function = self.route.row.function
+            return function.symbol if function else None
+        if self.wait is None and self.culprit is not None:
+            return self.culprit.function.frame.symbol
+        return None
 
 
 def conclude(
@@ -82,7 +95,7 @@ def conclude(
 
 
 def _with_diagnosis(conclusion: Conclusion, pair: Pair) -> Conclusion:
-    """Add the slower side's diagnosis to a large change, unless it names the same function.
+    """Add the slower side's diagnosis to a large change.
 
     What the comparison has measured stays, because it has the times of both sides. Only a mere
     symptom, such as time in a queue, gives way to the diagnosis.
@@ -92,30 +105,20 @@ def _with_diagnosis(conclusion: Conclusion, pair: Pair) -> Conclusion:
     if not (is_large and has_direction) or pair.has_other_task:
         return conclusion
     sides = pair.sides if conclusion.judgment is Judgment.BETTER else pair.sides[::-1]
-    findings = findings_only_in(*sides)
-    if not findings and not (conclusion.route or conclusion.wait or conclusion.culprit):
-        findings = findings_with_more_time(*sides)
-    diagnosed = {finding.function.symbol for finding in findings if finding.function}
     route = conclusion.route
-    if route is not None and route.of_calls:
-        # Repeated calls are a better explanation than any diagnosis, but a single call is not.
-        is_explained = max(cost.calls for cost in route.row) >= MIN_REPEATED_CALLS
-    else:
-        is_explained = _named_function(conclusion) in diagnosed
-    if is_explained or not findings:
+    # Repeated calls are a better explanation than any diagnosis, but a single call is not.
+    if route and route.of_calls and max(cost.calls for cost in route.row) >= MIN_REPEATED_CALLS:
         return conclusion
-    if route is not None and not (route.is_own_wait or route.row.larger.function):
+    if (symbol := conclusion.measured_function) and (same := finding_about(symbol, sides[0])):
+        return replace(conclusion, diagnosed=same)
+    findings = findings_only_in(*sides)
+    if not findings and not (route or conclusion.wait or conclusion.culprit):
+        findings = findings_with_more_time(*sides)
+    if not findings:
+        return conclusion
+    if route is not None and not (route.is_own_wait or route.row.function):
         route = None
     return replace(conclusion, route=route, wait=None, diagnosed=findings[0])
-
-
-def _named_function(conclusion: Conclusion) -> str | None:
-    if conclusion.route is not None:
-        function = conclusion.route.row.larger.function
-        return function.symbol if function else None
-    if conclusion.wait is None and conclusion.culprit is not None:
-        return conclusion.culprit.function.frame.symbol
-    return None
 
 
 def _conclude_from_failure(failure: MetricChange, metrics: Sequence[MetricChange]) -> Conclusion:

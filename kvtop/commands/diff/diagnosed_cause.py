@@ -1,8 +1,8 @@
 """Lets a comparison name the same cause as the diagnosis of its slower side.
 
 A comparison's own tables of functions and routes work for small changes, but know nothing about a
-lock's holder, a server that hangs or a CPU limit. So if one side is much slower, and only its
-diagnosis finds a cause, the comparison reports that cause.
+lock's holder, a server that hangs or a CPU limit. So if one side is much slower, the comparison
+also reports the cause that its diagnosis finds.
 """
 
 from __future__ import annotations
@@ -39,6 +39,11 @@ def findings_only_in(slower: Sequence[Run], faster: Sequence[Run]) -> list[Findi
         if _identity(finding) not in in_faster
         if finding.cause or finding.rule_id != UNEXPLAINED.id  # That rule says "cause unknown".
     ]
+
+
+def finding_about(symbol: str, runs: Sequence[Run]) -> Finding | None:
+    """Return the finding that all of ``runs`` have about a function, if there is one."""
+    return next((one for one in _in_all(runs) if _identity(one) == (symbol, "")), None)
 
 
 def warnings_only_in(runs: Sequence[Run], others: Sequence[Run]) -> list[Finding]:

@@ -115,10 +115,10 @@ def _route_regression(route: RouteChange) -> Finding:
         counts = f"from {rounded_number(old.calls)} to {rounded_number(new.calls)}"
         evidence += f' The calls of "{safe_text(new.title, _MAX_CALL_LENGTH)}" went {counts}.'
     recommendation = _SEE_DIAGNOSIS
-    if new.function is not None:
-        recommendation = _review(new.function)
+    if (function := route.row.function) is not None:
+        recommendation = _review(function)
     headline = route_headline(route)
-    return _finding(DiffRule.ROUTE_REGRESSION, headline, evidence, recommendation, new.function)
+    return _finding(DiffRule.ROUTE_REGRESSION, headline, evidence, recommendation, function)
 
 
 def _function_regression(comparison: Comparison) -> Iterator[Finding]:

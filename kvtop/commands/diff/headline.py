@@ -135,11 +135,21 @@ def _lacks_latency(comparison: Comparison) -> bool:
 
 
 def _cause(comparison: Comparison) -> str:
-    causes = [_measured_cause(comparison)]
-    if (finding := comparison.conclusion.diagnosed) is not None:
-        side = "new" if comparison.conclusion.judgment is Judgment.WORSE else "old"
-        causes.append(f"cause in the {side} run: {finding.cause or finding.headline}")
-    return "; ".join(filter(None, causes))
+    return "; ".join(filter(None, (_measured_cause(comparison), _diagnosed_cause(comparison))))
+
+
+def _diagnosed_cause(comparison: Comparison) -> str:
+    """Return what the slower side's diagnosis adds to the cause that the comparison measured."""
+    conclusion = comparison.conclusion
+    if (finding := conclusion.diagnosed) is None:
+        return ""
+    side = "new" if conclusion.judgment is Judgment.WORSE else "old"
+    text = finding.cause or finding.headline
+    place, _, explanation = text.partition("; ")
+    if finding.function is not None and finding.function.symbol == conclusion.measured_function:
+        names_callee = " → " in place.rpartition(function_name(finding.function))[2]
+        text = text if names_callee else explanation
+    return optional(f"cause in the {side} run: ", text)
 
 
 def _measured_cause(comparison: Comparison) -> str:
@@ -151,7 +161,9 @@ def _measured_cause(comparison: Comparison) -> str:
     causes = []
     if conclusion.culprit is not None:
         causes.append(_describe_function(comparison, conclusion.culprit))
-    if conclusion.diagnosed is None and any(row.metric.name == RUN_TIME for row in conclusion.rows):
+    if not _diagnosed_cause(comparison) and any(
+        row.metric.name == RUN_TIME for row in conclusion.rows
+    ):
         causes.append(_describe_time_off_cpu(comparison))
     return "; ".join(filter(None, causes))
 
@@ -188,7 +200,7 @@ def route_headline(route: RouteChange) -> str:
 
 
 def _route_sentence(route: RouteChange) -> str:
-    function = route.row.larger.function
+    function = route.row.function
     place = ""
     if function is not None and function_name(function) not in route.row.title:
         place = f", {'from' if route.row.larger.calls else 'in'} {function_location(function)}"

@@ -75,7 +75,8 @@ class Judge(Struct, frozen=True):
         if host is None or metric.role is Role.FAILURE:
             return False
         is_slower_there = row.is_worse == host.is_after and row.is_worse not in self.added_work
-        if host.has_busier_disk and metric.role.is_outcome and is_slower_there:
+        is_small_cost = metric.role is Role.COST and row.ratio <= MAX_DRIFT
+        if host.has_busier_disk and is_slower_there and (metric.role.is_outcome or is_small_cost):
             return True
         if row.is_shown_by_work or not host.has_busier_cpus:
             return False
@@ -86,7 +87,7 @@ class Judge(Struct, frozen=True):
         if metric.name in LATENCIES:
             latencies = sorted((row.change.before.value, row.change.after.value))
             return host.could_delay_requests(*latencies)
-        return metric.role is not Role.COST or row.ratio <= MAX_DRIFT
+        return metric.role is not Role.COST or is_small_cost
 
     def _could_be_failures(self, row: MetricChange) -> bool:
         """Return whether one side may look better on a metric only because it failed more often."""

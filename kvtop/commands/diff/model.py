@@ -184,6 +184,12 @@ class RouteCost(Struct, frozen=True):
     """How many calls away the row is: 0 in the route's own server, 1 in a server that it calls, and
     so on."""
     is_query: bool
+    waiters: Sequence[tuple[AppFunction, float]] = ()
+    """The functions that wait in this row, each with its share (0..1) of the row's time."""
+
+    def seconds_in(self, symbol: str) -> float:
+        """Return the seconds per request that one of `waiters` has."""
+        return self.seconds * sum(share for one, share in self.waiters if one.symbol == symbol)
 
 
 class RouteBlock(Struct, frozen=True):

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from functools import partial
 from itertools import pairwise
 from math import inf, nextafter
 
 from msgspec.structs import replace
 
+from kvtop.analysis.functions.app_frames import AppFunction
+from kvtop.analysis.outline.causes import main_function
+from kvtop.analysis.outline.model import TimeCategory
 from kvtop.analysis.outline.tree import MIN_SHARE_OF_CHAIN
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import Route, Traffic, measure_traffic
@@ -17,8 +22,12 @@ from kvtop.commands.diff.model import MAX_UNATTRIBUTED_SHARE, RouteBlock, RouteC
 from kvtop.commands.diff.time_blocks import MAX_BLOCKS, MAX_ROUTES
 from kvtop.diagnosis.wording.phrases import function_name
 from kvtop.diagnosis.wording.rows import is_query, row_phrase
+from kvtop.model.events import ThreadState
+from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.state.run_state import RunState
+
+_Waiters = Sequence[tuple[AppFunction, float]]
 
 
 def read_routes(state: RunState, start: float) -> dict[str, RouteRun]:
@@ -33,7 +42,7 @@ def read_routes(state: RunState, start: float) -> dict[str, RouteRun]:
         parts = (block.route(route.name) for block in blocks)
         own = (request for request in whole.requests if request.name == route.name)
         routes[route.name] = RouteRun(
-            _costs(route, functions.named(route.table)),
+            _costs(route, functions.named(route.table), partial(_waiters, state, functions)),
             [_costs(part, part.table) for part in parts if part is not None and _is_known(part)],
             counts_calls=any(request.calls is not None for request in own),
             unattributed_share=_unattributed_share(route.table),
@@ -87,7 +96,26 @@ def _unattributed_share(table: RouteTable) -> float:
     )
 
 
-def _costs(route: Route, table: RouteTable) -> RouteBlock:
+def _waiters(state: RunState, functions: FunctionFinder, row: Row) -> _Waiters:
+    """Divide a row of waiting among the functions that wait."""
+    if row.hops or row.state is ThreadState.ON_CPU:
+        return ()
+    category = TimeCategory(row.state or ThreadState.THREAD)
+    found, places = {}, defaultdict[Frame, dict[int, int]](dict)
+    for stack, weight in row.places.items():
+        if function := main_function(state.table, {stack: weight}, category):
+            found[function.frame] = function
+            places[function.frame][stack] = weight
+    total = sum(row.places.values())
+    return [
+        (functions.locator.with_line(found[frame], counts), sum(counts.values()) / total)
+        for frame, counts in places.items()
+    ]
+
+
+def _costs(
+    route: Route, table: RouteTable, waiters: Callable[[Row], _Waiters] = lambda row: ()
+) -> RouteBlock:
     costs: dict[Hashable, RouteCost] = {}
     for row in table.rows:
         cost = RouteCost(
@@ -99,6 +127,7 @@ def _costs(route: Route, table: RouteTable) -> RouteBlock:
             row.function,
             depth=len(row.hops),
             is_query=row.phase is Phase.CALLING and is_query(row),
+            waiters=waiters(row),
         )
         key = _key_across_runs(row) if row.hops else row.key
         if same := costs.get(key):

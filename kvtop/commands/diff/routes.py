@@ -8,6 +8,7 @@ from typing import NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
+from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.analysis.requests.stages import Phase
 from kvtop.commands.diff.model import MAX_UNATTRIBUTED_SHARE, Pair, RouteBlock, RouteCost, RouteRun
 from kvtop.diagnosis.wording.phrases import function_name
@@ -66,6 +67,25 @@ class RowChange(NamedTuple):
         return self.before if self.added_seconds < 0 else self.after
 
     @property
+    def function(self) -> AppFunction | None:
+        """The function whose time in this row has changed, if one is known.
+
+        That need not be the function with the most time, which may be as slow as it was.
+        """
+        larger, smaller = self if self.added_seconds < 0 else self[::-1]
+
+        def share_of_change(function: AppFunction) -> float:
+            seconds = larger.seconds_in(function.symbol) - smaller.seconds_in(function.symbol)
+            return seconds / (abs(self.added_seconds) or 1)
+
+        waiters = [function for function, _ in larger.waiters]
+        main = max(waiters, key=share_of_change, default=None)
+        if main is not None and share_of_change(main) >= MIN_SHARE_OF_CHANGE:
+            return main
+        is_waiter = larger.function is not None and larger.seconds_in(larger.function.symbol) > 0
+        return main if is_waiter else larger.function
+
+    @property
     def title(self) -> str:
         """The row's title, without the function name if the two sides' titles differ."""
         title, function = self.larger.title, self.larger.function
@@ -104,7 +124,7 @@ class RouteChange(Struct, frozen=True):
         symptom of a delay elsewhere.
         """
         return any(
-            cost.state is not ThreadState.ON_CPU and (cost.calls or cost.function)
+            cost.state is not ThreadState.ON_CPU and (cost.calls or cost.function or cost.waiters)
             for cost in self.row
         )
 

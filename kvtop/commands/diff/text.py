@@ -138,7 +138,7 @@ def _verdict(comparison: Comparison, verdict: Verdict) -> Item:
 def _own_warnings(comparison: Comparison) -> Iterator[Item]:
     for side, warnings in zip(("before", "after"), comparison.own_warnings, strict=True):
         for warning in warnings:
-            if warning is not comparison.conclusion.diagnosed:  # The headline has that one.
+            if warning is not comparison.conclusion.diagnosed:  # The headline has its cause.
                 yield Item(f"only {side}", warning.headline)
 
 

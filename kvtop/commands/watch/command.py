@@ -87,7 +87,7 @@ TAKES_TARGET = True
 TAKES_COMMAND = True
 _UNSUPPORTED_OPTIONS = (
     *(name for name in DEMO_OPTIONS if name != "cluster"),
-    *LIVE_VIEW_OPTIONS, "json", "full", "once", "explain", "record", "report",
+    *LIVE_VIEW_OPTIONS, "json", "full", "once", "explain", "record", "report", "trace",
 )  # fmt: skip
 DEFAULT_CONDITIONS = ("election", "node", "exit", "errors>1", "cpu-wait>50%")
 _DESCRIPTION = f"""\

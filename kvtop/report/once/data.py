@@ -22,9 +22,10 @@ from kvtop.analysis.services import machine_means
 from kvtop.diagnosis.explain import explain
 from kvtop.diagnosis.model import Diagnosis
 from kvtop.model.events import REQUEST_TRACER, Health
+from kvtop.model.events.trace import TRACE_NAMES, TraceView
 from kvtop.model.profile.mixed_stacks import mixed_share
 from kvtop.model.profile.ring import SampleFilter
-from kvtop.model.profile.scope import Scope
+from kvtop.model.profile.scope import WHOLE_RUN, Scope
 from kvtop.model.state.run_state import RunState
 from kvtop.report.once.missing_samples import reason_for_no_samples
 from kvtop.report.once.model import (
@@ -42,6 +43,7 @@ from kvtop.report.tables.functions import (
     reported_function,
 )
 from kvtop.report.tables.route_table import RequestSummary, summarize_requests
+from kvtop.report.tables.trace_tables import TraceResult, trace_result
 from kvtop.session.base import Session
 from kvtop.util.sanitize import safe_text
 
@@ -88,7 +90,17 @@ def make_report(session: Session, scope: Scope, diagnosis: Diagnosis | None = No
         links=link_figures(state),
         cpu_cores=cpu_cores(state, start, end),
         machine=machine_means(state, start),
+        traces=_traces(state, scope),
     )
+
+
+def _traces(state: RunState, scope: Scope) -> dict[TraceView, TraceResult]:
+    traces = {}
+    for view in TRACE_NAMES.values():
+        longest = state.traces.most_complete(view) if scope == WHOLE_RUN else None
+        if reading := longest or state.traces.reading(view):
+            traces[view] = trace_result(state, reading)
+    return traces
 
 
 def _source_line(state: RunState, diagnosis: Diagnosis) -> str:

@@ -31,6 +31,7 @@ from kvtop.model.events import (
 )
 from kvtop.model.events.store_metrics import MetricDifference
 from kvtop.report.once.model import ProfileSummary, RunOutcome, RunReport
+from kvtop.report.once.trace_json import traces_as_json
 from kvtop.report.schemas import REPORT, finding_keys, source_location
 from kvtop.report.tables.route_table import RequestSummary, TableLine, TableOfRoute
 from kvtop.report.tables.routes import RouteRow
@@ -71,6 +72,8 @@ def format_json(report: RunReport, is_full: bool) -> str:
         ]
     if report.links:
         content["links"] = [_fields(link) for link in report.links]
+    if traces := traces_as_json(report.traces, report.collectors):
+        content["traces"] = traces
     if report.outcome is not None:
         content["run"] = _run(report.outcome)
     if is_full:

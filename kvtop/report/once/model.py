@@ -23,9 +23,11 @@ from kvtop.model.events import (
     ProcessUsage,
     StressStats,
 )
+from kvtop.model.events.trace import TraceView
 from kvtop.model.state.run_state import RunInfo
 from kvtop.report.tables.functions import ReportedFunction
 from kvtop.report.tables.route_table import RequestSummary
+from kvtop.report.tables.trace_tables import TraceResult
 from kvtop.session.recorder import SavedRecording
 
 
@@ -127,6 +129,8 @@ class RunReport(Struct, frozen=True):
     outcome: RunOutcome | None = None
     machine: MachineActivity | None = None
     """The machine's mean resource usage and its services. Only set with ``--all``."""
+    traces: Mapping[TraceView, TraceResult] = {}
+    """The tables of the trace views that were recorded, as with ``--trace``."""
 
     @property
     def no_findings(self) -> str | None:

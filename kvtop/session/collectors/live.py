@@ -89,7 +89,7 @@ class LiveCollectors(Collectors):
             activity=self.processes.activity,
         )
         self.tracing = Tracing(config, state, tasks, sources=self.processes.sources, peers=peers)
-        self._trace_views = TraceViews(config, state, tasks, self.perf)
+        self.trace_views = TraceViews(config, state, tasks, self.perf)
         self._stale = StaleWatch(state)
         self._stale_task: asyncio.Task[None] | None = None
 
@@ -98,6 +98,7 @@ class LiveCollectors(Collectors):
     def launch_process_monitors(self) -> None:
         """Start the /proc monitors, and the watchdog that detects stale collectors."""
         self.processes.launch()
+        self.trace_views.launch_requested()
         for expectation in (
             collector_liveness.perf_samples(
                 self._pids_sampled_by_perf, lambda: self.perf.frequency, self._samples_kernel
@@ -131,7 +132,7 @@ class LiveCollectors(Collectors):
         return () if is_starting else self._state.target_pids
 
     def _pids_traced_for(self, view: TraceView) -> Collection[int]:
-        return self._pids_once_working(view) if self._trace_views.is_open(view) else ()
+        return self._pids_once_working(view) if self.trace_views.is_open(view) else ()
 
     def _stress_client_pids(self) -> Collection[int]:
         if self._state.throughput.last is None:
@@ -141,9 +142,10 @@ class LiveCollectors(Collectors):
     async def wait_for_tracer(self, within: float) -> None:
         """Wait until the BPF tracer, crash collector and Python stack reader are ready or fail.
 
-        New threads are then traced from their start. The first two waits time out after ``within``
-        seconds each.
+        The same goes for the views of ``--trace``. New threads are then traced from their start.
+        Each wait but the last times out after ``within`` seconds.
         """
+        await self.trace_views.wait_until_settled(within)
         if self.tracing.tracer is not None:
             await set_within(self.tracing.tracer.settled, within)
         if self.perf.crashes is not None:
@@ -161,7 +163,7 @@ class LiveCollectors(Collectors):
         if self.runtimes.driver is not None:
             await self.runtimes.driver.finish(within)
         self.processes.activity.threads.report(self.tasks.emit, is_last=True)
-        await self.perf.wait_for_last_data(within)
+        await asyncio.gather(self.perf.wait_for_last_data(within), self.trace_views.finish(within))
         if self.tracing.upstreams is not None:
             await self.tracing.upstreams.finish()
 
@@ -190,7 +192,7 @@ class LiveCollectors(Collectors):
     def retarget(self, targets: tuple[Target, ...], counted: tuple[Target, ...]) -> None:
         """Follow ``targets`` from now on. Targets in ``counted`` get their own perf stat."""
         self.perf.stat.retarget(counted, {target.parent for target in targets})
-        for collector in (self.processes.activity, self._trace_views, self.tracing.tracer):
+        for collector in (self.processes.activity, self.trace_views, self.tracing.tracer):
             if collector is not None:
                 collector.retarget(targets)
         if self.runtimes.driver is not None:
@@ -225,7 +227,7 @@ class LiveCollectors(Collectors):
 
     def follow_tool(self, tool: TraceView | None) -> None:
         """Stop recording the current trace view, and start recording ``tool`` unless it is None."""
-        self._trace_views.follow(tool)
+        self.trace_views.follow(tool)
         # The memory view records in long steps that have their own timeouts.
         if tool is not None and tool is not TraceView.MEMORY:
             pids = partial(self._pids_traced_for, tool)

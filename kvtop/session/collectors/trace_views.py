@@ -1,17 +1,19 @@
-"""Records system calls, block I/O, locks or memory accesses while their view is open."""
+"""Records system calls, block I/O, locks or memory accesses on demand."""
 
 from __future__ import annotations
 
+import asyncio
 from typing import TYPE_CHECKING
 
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.config.settings import Config
 from kvtop.model.events import Target
-from kvtop.model.events.trace import TraceView
+from kvtop.model.events.trace import TRACE_NAMES, TraceView
 from kvtop.model.state.run_state import RunState
 from kvtop.session.collectors.perf import PerfCollectors
 from kvtop.session.collectors.tasks import CollectorTasks
 from kvtop.session.jobs import OnDemand
+from kvtop.util.async_tasks import set_within
 
 if TYPE_CHECKING:
     from kvtop.collectors.trace.base import TraceCollector
@@ -19,10 +21,7 @@ if TYPE_CHECKING:
 
 
 class TraceViews:
-    """Runs the collector for the open trace view, such as system calls or locks.
-
-    Only one such collector runs at a time.
-    """
+    """Runs the collectors of ``--trace``, and that of the trace view which is on the screen."""
 
     def __init__(
         self, config: Config, state: RunState, tasks: CollectorTasks, perf: PerfCollectors
@@ -31,11 +30,41 @@ class TraceViews:
         self._state = state
         self._perf = perf
         self._trace: OnDemand[TraceCollector | MemoryAccesses] = OnDemand(tasks.launch)
+        self._tasks = tasks
+        self._requested_views = [TRACE_NAMES[name] for name in config.trace]
+        self._requested: list[TraceCollector | MemoryAccesses] | None = None
+        """The collectors that ``--trace`` asks for, or None until they are launched."""
+
+    def launch_requested(self) -> None:
+        """Start recording the views of ``--trace``, unless that has been done."""
+        if self._requested is not None:
+            return
+        self._requested = []
+        for view in self._requested_views:
+            if (record := self._perf.require_record(view)) is not None:
+                collector = self._make_trace_collector(view, record)
+                if self._config.once:
+                    collector.keep_whole_run()
+                self._requested.append(collector)
+                self._tasks.launch(collector)
+
+    async def wait_until_settled(self, within: float) -> None:
+        """Wait up to ``within`` seconds until the views of ``--trace`` record, or have failed."""
+        await asyncio.gather(*(set_within(one.settled, within) for one in self._requested or ()))
+
+    def start_window(self) -> None:
+        """Let the tables of ``--trace`` begin now, when the target starts."""
+        for collector in self._requested or ():
+            collector.start_window()
+
+    async def finish(self, within: float) -> None:
+        """Wait up to ``within`` seconds for the last tables of ``--trace``."""
+        await asyncio.gather(*(collector.finish(within) for collector in self._requested or ()))
 
     def follow(self, tool: TraceView | None) -> None:
         """Stop recording the current trace view, and start recording ``tool`` unless it is None."""
         self._trace.end()
-        if tool is None:
+        if tool is None or tool in self._requested_views:
             return
         self._state.traces.clear(tool)
         if (record := self._perf.require_record(tool)) is not None:
@@ -43,11 +72,16 @@ class TraceViews:
 
     def is_open(self, view: TraceView) -> bool:
         """Return whether a view is being recorded."""
+        if view in self._requested_views:
+            return True
         return self._trace.collector is not None and self._trace.collector.name == view
 
     def retarget(self, targets: tuple[Target, ...]) -> None:
         """Trace these targets from now on."""
         self._trace.retarget(targets)
+        for collector in self._requested or ():
+            collector.add_inherited(target.pid for target in targets if target.parent is not None)
+            collector.retarget([target.pid for target in targets])
 
     def _make_trace_collector(
         self, tool: TraceView, record: PerfRecord

@@ -92,6 +92,14 @@ def test_a_function_on_which_both_agree_keeps_its_measured_change() -> None:
     assert line.endswith("render (shop.py) saved 10 ms of CPU per request")
 
 
+def test_the_explanation_of_the_measured_function_is_added_although_both_runs_name_it() -> None:
+    faults = replace(finding_in("render"), cause="GET /: 80% in render (shop.py:7); page faults")
+
+    line = headline(compared(SLOW, [THROTTLED, faults], FAST, [finding_in("render")]))
+
+    assert line.endswith("saved 10 ms of CPU per request; cause in the old run: page faults")
+
+
 def test_a_cause_is_named_although_the_functions_cannot_be_compared() -> None:
     pair = compared(SLOW, [finding_in("save")], FAST, []).pair
 

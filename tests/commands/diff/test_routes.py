@@ -102,6 +102,16 @@ def test_a_row_keeps_the_function_that_both_sides_have() -> None:
     assert row.title == "on CPU in dedupe"
 
 
+def test_a_wait_is_blamed_on_the_function_that_changed_and_not_on_the_largest() -> None:
+    page, facets = (AppFunction(app(name).function, "shop.py", 4) for name in ("page", "facets"))
+    waits = "waiting for a thread", Phase.BLOCKED, ThreadState.THREAD
+
+    before = RouteCost(*waits, 0.10, 0, page, 0, False, [(page, 0.6), (facets, 0.4)])
+    after = RouteCost(*waits, 0.06, 0, page, 0, False, [(page, 1.0)])
+
+    assert RowChange(before, after).function == RowChange(after, before).function == facets
+
+
 def test_no_note_doubts_a_route_that_agrees_with_the_result(tmp_path: Path) -> None:
     pair = compared(tmp_path, Shop(), Shop(queries=60, seconds=3)).pair
 

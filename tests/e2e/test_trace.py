@@ -1,0 +1,58 @@
+"""``--trace`` adds the views of system calls, locks, the disks and memory to reports."""
+
+from __future__ import annotations
+
+import sys
+
+import pytest
+
+from kvtop.cli.main import main
+from kvtop.config.values import TRACE_VIEWS
+from kvtop.model.events.trace import TRACE_NAMES
+from kvtop.report.schemas import REPORT
+from tests.collectors.helpers import kvtop
+from tests.environment import TRACEPOINTS, needs
+from tests.schemas import parse_valid
+
+PROGRAM = """
+import os, subprocess, sys, threading, time
+lock = threading.Lock()
+lock.acquire()
+waiter = threading.Thread(target=lock.acquire)
+waiter.start()
+for _ in range(300): os.getppid()
+time.sleep(0.1)
+lock.release()
+subprocess.run([sys.executable, "-c", "import os; [os.getsid(0) for _ in range(200)]"])
+"""
+
+
+def test_the_option_accepts_every_view_that_has_a_collector() -> None:
+    assert tuple(TRACE_NAMES) == TRACE_VIEWS
+
+
+@pytest.mark.live
+def test_an_unknown_view_is_refused(capsys) -> None:
+    assert main(["--once", "--trace", "locks,net", "--", "true"]) == 2
+    assert "syscalls, locks, disk, memory, all" in capsys.readouterr().err
+
+
+@pytest.mark.live
+@pytest.mark.slow
+@needs(TRACEPOINTS)
+def test_a_command_is_traced_from_start_to_end_and_its_recording_has_the_tables(tmp_path) -> None:
+    recording = tmp_path / "run.kvtop"
+
+    done = kvtop(
+        "--once", "--json", "--trace=all", "-o", recording, "--", sys.executable, "-c", PROGRAM
+    )
+
+    report = parse_valid(REPORT, done.stdout)
+    traces = report["traces"]
+    counts = {row["call"]: row["count"] for row in traces["syscalls"]["rows"]}
+    assert (counts["getppid"], counts["getsid"]) == (300, 200)
+    assert any(row["kind"] == "futex" for row in traces["locks"]["rows"]), traces["locks"]
+    assert traces["disk"] is not None
+    assert traces["memory"] is not None or report["collectors"]["memory"]["reason"]
+    assert parse_valid(REPORT, kvtop(recording, "--json").stdout)["traces"] == traces
+    assert "SYSTEM CALLS (in " in kvtop(recording, "--once").stdout
