@@ -51,7 +51,8 @@ def test_a_command_is_traced_from_start_to_end_and_its_recording_has_the_tables(
     traces = report["traces"]
     counts = {row["call"]: row["count"] for row in traces["syscalls"]["rows"]}
     assert (counts["getppid"], counts["getsid"]) == (300, 200)
-    assert any(row["kind"] == "futex" for row in traces["locks"]["rows"]), traces["locks"]
+    callers = {row["caller"] for row in traces["locks"]["rows"] if row["kind"] == "futex"}
+    assert callers and "[unknown]" not in callers
     assert traces["disk"] is not None
     assert traces["memory"] is not None or report["collectors"]["memory"]["reason"]
     assert parse_valid(REPORT, kvtop(recording, "--json").stdout)["traces"] == traces

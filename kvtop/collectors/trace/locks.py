@@ -219,7 +219,9 @@ def locks_command(pids: Sequence[int], call_graph: str, kernel: bool) -> list[st
     """Return the ``perf record`` command. ``kernel`` adds the tracepoints of kernel locks."""
     events = ["-e", _BEGIN, "-e", f"{_END}/call-graph=no/"] if kernel else []
     events += ["-e", ENTER, "--filter", _FILTER, "-e", f"{EXIT}/call-graph=no/"]
-    return record_command(events, pids, call_graph, start_disabled=True)
+    # A tracepoint always samples the CPU. If the event that reports an exec did not, its records
+    # would have another layout, and the rewriter would misread their times.
+    return record_command([*events, "--sample-cpu"], pids, call_graph, start_disabled=True)
 
 
 # Flags of lock:contention_begin, include/trace/events/lock.h.

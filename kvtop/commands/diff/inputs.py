@@ -6,6 +6,7 @@ same ID in all of them.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import closing
 from functools import partial
@@ -18,7 +19,7 @@ from msgspec.structs import replace
 from kvtop.analysis.functions.stacks import functions_in
 from kvtop.analysis.functions.tables import shown_stacks
 from kvtop.analysis.requests.routes import measure_traffic
-from kvtop.cli.loader import load_profile
+from kvtop.cli.loader import is_recording_input, load_profile
 from kvtop.commands.diff.bounds import possible_excess
 from kvtop.commands.diff.command_time import command_timing, profile_timing
 from kvtop.commands.diff.diagnosed_cause import read_findings
@@ -70,7 +71,13 @@ def open_pair(
 ) -> Pair:
     """Load the files of both sides. Raises UsageError if one is unusable."""
     table = StackTable()
-    runs = _load_runs([*before_paths, *after_paths], table, selection)
+    paths = [*before_paths, *after_paths]
+    selection = replace(
+        selection,
+        with_route_blocks=len(before_paths) == len(after_paths) == 1,
+        with_diagnosis=not any(map(_is_plain_profile, paths)),
+    )
+    runs = _load_runs(paths, table, selection)
     before, after = runs[: len(before_paths)], runs[len(before_paths) :]
     match_ports(runs)
     per_run = _is_per_run(runs, selection)
@@ -222,6 +229,10 @@ def _is_unsymbolized(table: StackTable, stack: int) -> bool:
     return leaf.kind is FrameKind.UNKNOWN or is_interpreter
 
 
+def _is_plain_profile(path: str) -> bool:
+    return os.access(path, os.R_OK) and Path(path).is_file() and not is_recording_input(path)
+
+
 def _load_runs(paths: Sequence[str], table: StackTable, selection: Selection) -> list[Run]:
     if (workers := count_workers(paths)) == 1:
         return [_load_run(path, table, selection) for path in paths]
@@ -275,7 +286,7 @@ def _load_run(path: str, table: StackTable, selection: Selection) -> Run:
     run.is_recording = isinstance(profile, RecordedProfile)
     if isinstance(profile, RecordedProfile):
         run.is_cut_off = bool(profile.recording.warning)
-        findings = read_findings(profile.state, selection.skip)
+        findings = read_findings(profile.state, selection.skip) if selection.with_diagnosis else []
         run.warnings = [finding for finding in findings if finding.severity >= Severity.WARNING]
         if not (selection.is_partial or selection.everything):
             run.findings = findings
@@ -380,7 +391,7 @@ def _run_with_blocks(path: str, profile: Profile, state: RunState, selection: Se
             (load.clients, load.target_rate) for load in state.throughput.intervals if load.clients
         ),
         host_load=read_host_load(state, start, end, whole.waits or {}),
-        routes=read_routes(state, run_start),
+        routes=read_routes(state, run_start, selection.with_route_blocks),
         possible_excess={} if traffic is None else possible_excess(traffic),
         port_routes=frozenset(route.name for route in routes if route.is_port),
         timed_routes=frozenset(route.name for route in routes if not route.is_long_poll),

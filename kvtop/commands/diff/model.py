@@ -94,6 +94,12 @@ class Selection(Struct, frozen=True):
     recorded from start to exit, unless every run also has an operation count.
     """
 
+    with_route_blocks: bool = True
+    """Whether to break down each route's latency in each time block. That is costly, and several
+    runs of a side need no blocks to measure their noise."""
+    with_diagnosis: bool = True
+    """Whether to diagnose recordings. A plain profile has no diagnosis to compare theirs with."""
+
     @property
     def is_partial(self) -> bool:
         """Whether the selection filters by target, start time or event."""

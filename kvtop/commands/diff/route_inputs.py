@@ -30,13 +30,13 @@ from kvtop.model.state.run_state import RunState
 _Waiters = Sequence[tuple[AppFunction, float]]
 
 
-def read_routes(state: RunState, start: float) -> dict[str, RouteRun]:
+def read_routes(state: RunState, start: float, with_blocks: bool) -> dict[str, RouteRun]:
     """Return the routes that had responses since ``start``, by name."""
     whole = measure_traffic(state, start, inf)
     if whole is None:
         return {}
     functions = FunctionFinder(state, SampleFilter(start))
-    blocks = list(_blocks(state, start))
+    blocks = list(_blocks(state, start)) if with_blocks else []
     routes = {}
     for route in filter(_has_table, whole.routes[:MAX_ROUTES]):
         parts = (block.route(route.name) for block in blocks)
