@@ -52,7 +52,7 @@ def test_a_command_is_traced_from_start_to_end_and_its_recording_has_the_tables(
     counts = {row["call"]: row["count"] for row in traces["syscalls"]["rows"]}
     assert (counts["getppid"], counts["getsid"]) == (300, 200)
     callers = {row["caller"] for row in traces["locks"]["rows"] if row["kind"] == "futex"}
-    assert callers and "[unknown]" not in callers
+    assert callers and "[unknown]" not in callers, traces["locks"]
     assert traces["disk"] is not None
     assert traces["memory"] is not None or report["collectors"]["memory"]["reason"]
     assert parse_valid(REPORT, kvtop(recording, "--json").stdout)["traces"] == traces

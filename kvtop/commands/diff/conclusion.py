@@ -23,12 +23,14 @@ from kvtop.commands.diff.load import LoadChange
 from kvtop.commands.diff.metrics import Judgment, MetricChange, Role
 from kvtop.commands.diff.model import LATENCIES, MEMORY, Pair
 from kvtop.commands.diff.routes import RouteChange
-from kvtop.diagnosis.model import Finding
+from kvtop.diagnosis.model import Finding, Kind
 
 MAJOR_SHARE = 0.5
 """The fraction of a change that a cause must explain to be its main cause."""
 MINOR_SHARE = 0.25
 """The fraction of a change that a cause must explain to appear in the headline."""
+_KINDS_ABOUT_HOST = Kind.CPU_WAIT, Kind.STEAL, Kind.PACKETS
+"""Findings that the host can cause. They do not explain the change of a function's own time."""
 _MAX_ROWS = 2
 """How many metrics the headline shows. More would push the cause out of sight."""
 
@@ -112,7 +114,9 @@ def _with_diagnosis(conclusion: Conclusion, pair: Pair) -> Conclusion:
     if (symbol := conclusion.measured_function) and (same := finding_about(symbol, sides[0])):
         return replace(conclusion, diagnosed=same)
     findings = findings_only_in(*sides)
-    if not findings and not (route or conclusion.wait or conclusion.culprit):
+    if conclusion.measured_function:
+        findings = [finding for finding in findings if finding.kind not in _KINDS_ABOUT_HOST]
+    elif not findings and not (route or conclusion.wait):
         findings = findings_with_more_time(*sides)
     if not findings:
         return conclusion

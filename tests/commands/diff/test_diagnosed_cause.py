@@ -100,6 +100,12 @@ def test_the_explanation_of_the_measured_function_is_added_although_both_runs_na
     assert line.endswith("saved 10 ms of CPU per request; cause in the old run: page faults")
 
 
+def test_a_busy_host_is_not_the_cause_of_what_a_function_saved() -> None:
+    saturated = Finding("host-busy", Kind.CPU_WAIT, Severity.WARNING, "Host CPUs are saturated")
+
+    assert "saturated" not in headline(compared(SLOW, [saturated], FAST, []))
+
+
 def test_a_cause_is_named_although_the_functions_cannot_be_compared() -> None:
     pair = compared(SLOW, [finding_in("save")], FAST, []).pair
 
