@@ -148,6 +148,8 @@ def _is_idle_worker(stack: StackTraits) -> bool:
 
 
 def _reads_next_request(stack: StackTraits, process: ProcessTotals) -> bool:
+    if stack.origin is CodeOrigin.SYSTEM and not process.is_server:
+        return False  # A stripped client, such as psql, has no frame that could tell.
     runs_no_handler = stack.origin is CodeOrigin.LIBRARY and not stack.in_request
     return stack.awaits_work or (process.is_server and runs_no_handler)
 

@@ -54,6 +54,14 @@ def test_a_servers_socket_read_is_a_wait_only_below_application_code(
     assert classify(KernelState.PEER, replace(IN_PYTHON, origin=origin), polls=5) is expected
 
 
+@pytest.mark.parametrize(("polls", "expected"), [(0, ThreadState.UPSTREAM), (5, ThreadState.IDLE)])
+def test_a_stripped_program_waits_for_its_response_unless_it_is_a_server(
+    polls: int, expected: ThreadState
+) -> None:
+    stripped = inspect_stack([], lambda frame: "")
+    assert classify(KernelState.PEER, stripped, polls=polls) is expected
+
+
 @pytest.mark.parametrize("channel", CONDITION_WAITS)
 def test_python_code_in_condition_wait_is_idle(channel: KernelState) -> None:
     assert classify(channel, replace(IN_PYTHON, blocks_in=CONDITION_WAITS)) is ThreadState.IDLE
