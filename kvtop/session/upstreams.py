@@ -19,7 +19,14 @@ from kvtop.collectors.privacy import Privacy
 from kvtop.collectors.proc.upstreams import UpstreamCounters
 from kvtop.collectors.runtime_sampler.collector import RuntimeDriver
 from kvtop.config.settings import Config
-from kvtop.linux.procfs import ancestors, descendants, live_task, proc_link, process_exists
+from kvtop.linux.procfs import (
+    ancestors,
+    descendants,
+    live_task,
+    proc_link,
+    process_exists,
+    read_stat,
+)
 from kvtop.model.events import (
     Batch,
     Emit,
@@ -136,5 +143,18 @@ def _main_process(pid: int) -> int:
         # Compare the name too, because a supervisor may use the same interpreter as its service.
         if proc_link(f"{ancestor}/exe") != program or comm_of(ancestor) != comm_of(pid):
             break
+        if not _is_worker_of(pid, ancestor):
+            break
         pid = ancestor
     return pid
+
+
+def _is_worker_of(pid: int, parent: int) -> bool:
+    """Return whether a process is a fork of its parent, or shares the parent's process group.
+
+    A launcher that only has the same interpreter starts each service anew, in a group of its own.
+    """
+    own, other = read_stat(pid), read_stat(parent)
+    if own is None or other is None:
+        return False
+    return own.is_forked_copy or own.process_group == other.process_group
