@@ -8,6 +8,9 @@ The folder ``3.3`` has:
 - ``watch.tar.xz``: a directory of ``kvtop watch``, with a segment, an incident and a spool.
 - ``clickhouse.sql``: the tables and rows that this spool gave in ClickHouse 18.16.
 - ``bench.json``: a result of ``kvtop bench``.
+
+The folder ``recordings`` has cases of the corpus, each named after the release that recorded it.
+Those of 1.0 to 2.1 have format 2.2, and that of 3.0 has format 2.3.
 """
 
 import shutil
