@@ -16,7 +16,8 @@ from corpus.replay import Report, diff_headline, folded_stacks
 
 POINTS_TO_A_TOOL = re.compile(
     r"(attach to it|find out why|find what|list the|look for|profile it with|read (its|the)"
-    r"|run it under|start node with --heapsnapshot"
+    r"|if clients use a member that is not selected, attach|see what the other process does"
+    r"|run it under|run node --heapsnapshot|find connections that"
     r"|restart it with node --perf|(rebuild it with symbols.* )?install its debug)"
 )
 """Matches the start of advice that only says how to learn more. Such advice is always allowed."""

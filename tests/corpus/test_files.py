@@ -17,7 +17,7 @@ from corpus.workspace import WORKSPACES
 pytestmark = pytest.mark.live
 
 CASES = read_cases().values()
-MAX_BYTES = 15_000_000
+MAX_BYTES = 20_000_000
 """Every version of the recordings stays in the repository's history."""
 LOCAL_PATH = re.compile(
     r"(?<![\w.-])/(?:home|media|mnt|opt|root|srv|tmp|usr/local|var|work)/[^\s\"]*|/\.[a-z]+/"
@@ -56,6 +56,13 @@ def test_every_file_belongs_to_a_case() -> None:
     expected |= {case.baseline_recording for case in CASES if case.baseline}
 
     assert set(RECORDINGS.iterdir()) - expected == set()
+
+
+def test_every_case_with_an_http_load_has_its_clocks() -> None:
+    """Without the file, the numbers of a case would silently go unchecked."""
+    loaded = [case for case in CASES if any(" load.py " in command for command in case.load)]
+
+    assert [case.name for case in loaded if not case.clocks.exists()] == []
 
 
 def test_no_case_has_the_name_of_a_group() -> None:

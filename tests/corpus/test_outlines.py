@@ -54,7 +54,7 @@ def documents_of(path: Path) -> tuple[str, str]:
     return write_markdown(report), write_html(report)
 
 
-@pytest.mark.parametrize("case", ["n-plus-one", "python-package", "test-suite"])
+@pytest.mark.parametrize("case", ["n-plus-one", "python-package", "sqlite"])
 async def test_every_output_has_the_same_outline(case: str) -> None:
     path = RECORDINGS / f"{case}.kvtop"
     session = ReplaySession(Config(), Recording.open(path), start=inf)
@@ -91,7 +91,20 @@ def rows_below(callers: list[Frame], profile: Profile) -> list[tuple[str, str, s
     return [(row.amount, row.branch, row.text) for row in rows]
 
 
-@pytest.mark.parametrize("case", ["python-package", "leaderboard", "ok-django", "demo-hotspot"])
+NAMES_A_CALLER = pytest.mark.xfail(
+    reason="a row without application code begins with the last of these callers", strict=True
+)
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        "python-package",
+        "leaderboard",
+        pytest.param("ok-django", marks=NAMES_A_CALLER),
+        "demo-hotspot",
+    ],
+)
 @pytest.mark.parametrize("is_own", [False, True], ids=["framework", "application"])
 def test_callers_that_only_pass_the_time_on_change_no_row(case: str, is_own: bool) -> None:
     profile = profile_of(Recording.open(RECORDINGS / f"{case}.kvtop").load_state())

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from functools import cache
 from math import inf
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -18,6 +19,9 @@ from kvtop.model.profile.ring import SampleFilter
 from kvtop.report.tables.route_table import shown_table
 
 pytestmark = pytest.mark.live
+
+CONNECTS = Path(__file__).parents[1] / "fixtures" / "recordings" / "connect-each-time.kvtop"
+"""A recording in which the slowest requests have samples of the tasks of both handlers."""
 
 
 @cache
@@ -42,7 +46,7 @@ def test_a_workers_wait_for_a_child_is_that_also_for_the_requests_behind_it() ->
 
 
 def test_the_tasks_of_another_routes_handler_are_not_in_an_outline() -> None:
-    outline = report_of("connect-each-time")["findings"][0]["outline"]
+    outline = replay(CONNECTS)["findings"][0]["outline"]
 
     assert {row["function"] for row in outline} == {None, "check_health"}
 
@@ -116,6 +120,6 @@ def test_the_table_has_the_outlines_part_for_garbage_collection() -> None:
 
 
 def test_a_process_without_a_name_does_not_take_the_room_of_a_headlines_line() -> None:
-    headline = report_of("connect-each-time")["findings"][0]["headline"]
+    headline = replay(CONNECTS)["findings"][0]["headline"]
 
     assert headline.endswith("from check_health (documents.py:20)")

@@ -52,11 +52,11 @@ async def screen(case: str, directory: Path, *keys: str) -> str:
 @pytest.mark.parametrize(
     ("case", "text"),
     [
-        ("shell-script", "2.5 s sleep 2.5 381 ms gzip -f numbers.txt"),
+        ("shell-script", "2.5 s sleep 2.5 290 ms gzip -f numbers.txt"),
         ("shell-script", "WHEN IT RAN ███··"),
-        ("shell-script", "CPU time is from 42 samples of cpu-clock"),
+        ("shell-script", "CPU time is from 31 samples of cpu-clock"),
         ("java-serial", "SELF CPU TOTAL CPU SAMPLES FUNCTION"),
-        ("tail-route", "Only 5 threads work on these requests"),
+        ("grpc-workers", "Only 2 threads work on these requests"),
         ("go-memmove", "645 main.dropOldest events.go:17"),
     ],
 )

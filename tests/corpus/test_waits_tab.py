@@ -13,4 +13,5 @@ async def test_a_compiled_function_is_shown_at_the_line_of_its_wait(tmp_path: Pa
         top = run.app.screen.query_one(PerfTopPane)
         locations = {top.row(row)["location"].text for row in top.items}
 
-    assert locations == {"journal.cpp:45", "journal.cpp:38"}
+    # The row "(ready to run)" has no location.
+    assert locations == {"journal.cpp:45", "journal.cpp:38", ""}

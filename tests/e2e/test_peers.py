@@ -21,7 +21,7 @@ from tests.environment import Feature, needs, needs_bpf, needs_tool, succeeds
 pytestmark = pytest.mark.live
 
 PROGRAMS = GROUPS / "replicated"
-GO_STORE = Path(__file__).parents[1] / "fixtures" / "replicated_log.go"
+GO_STORE = PROGRAMS / "replicated_log.go"
 needs_own_network = needs(
     Feature("permission to create a network namespace", lambda: succeeds("unshare", "-n", "true"))
 )

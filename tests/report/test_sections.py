@@ -347,7 +347,10 @@ def test_the_same_functions_are_not_listed_twice(tmp_path: Path) -> None:
 
 
 def test_a_single_sample_has_no_share() -> None:
-    assert table(corpus_report("suspended"), "functions", "all: 1 sample").rows == []
+    recording = Path(__file__).parents[1] / "fixtures" / "recordings" / "suspended.kvtop"
+    report = compose(open_input(str(recording)), with_flamegraphs=False)
+
+    assert table(report, "functions", "all: 1 sample").rows == []
 
 
 def test_markdown_does_not_summarize_a_chart_beside_its_table(report: Report) -> None:

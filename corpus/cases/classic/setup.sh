@@ -2,6 +2,7 @@ g++ -g -O0 -o ../bin/nearest nearest.cpp
 g++ -g -O0 -o ../bin/ranking ranking.cpp
 gcc -O2 -s -o ../bin/collatz collatz.c
 gcc -g -O2 -o ../bin/lookups lookups.c
+gcc -g -O2 -o ../bin/doorbell doorbell.c
 head -c 256M /dev/urandom >../records.bin
 openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=localhost -keyout ../key.pem -out ../cert.pem
 

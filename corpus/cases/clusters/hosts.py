@@ -59,11 +59,24 @@ class Hosts:
             (self._cgroup(controller, node) / "cgroup.procs").write_text(str(process.pid))
         return process
 
-    def limit_disk(self, node: int, writes_per_second: int) -> None:
+    def limit_disk(self, node: int, per_second: int, unit: str = "iops") -> None:
+        """Limit the writes to a disk. ``unit`` is "iops" or "bps"."""
         device = run(f"mountpoint -d {self.disk(node)}").strip()
-        limit = self._cgroup("blkio", node) / "blkio.throttle.write_iops_device"
-        limit.write_text(f"{device} {writes_per_second}")
+        limit = self._cgroup("blkio", node) / f"blkio.throttle.write_{unit}_device"
+        limit.write_text(f"{device} {per_second}")
         self.cleanup.callback(limit.write_text, f"{device} 0")
+
+    def fill_disk(self, node: int) -> None:
+        """Leave 800 kB, which lets the member go on for a while."""
+        with (self.disk(node) / "backup").open("wb") as file:
+            space = os.statvfs(self.disk(node))
+            os.posix_fallocate(file.fileno(), 0, space.f_bavail * space.f_frsize - 800_000)
+
+    def block_ports(self, ports: list[int]) -> None:
+        """Drop the packets to these ports, for hosts that are not apart."""
+        run("nft add table ip t ; add chain ip t c { type filter hook input priority 0 ; }")
+        for port in ports:
+            run(f"nft add rule ip t c tcp dport {port} drop")
 
     def limit_cpu(self, node: int, percent: int) -> None:
         limit = self._cgroup("cpu", node) / "cpu.cfs_quota_us"
@@ -99,7 +112,7 @@ class Hosts:
 
     def _make_disk(self, node: int) -> None:
         image = self.directory / f"disk{node}"
-        run(f"mkfs.ext4 -q -O ^has_journal {image} 1G")
+        run(f"mkfs.ext4 -q -m 0 -O ^has_journal {image} 1G")
         run(f"mount -m -o loop {image} {self.disk(node)}")
         self.cleanup.callback(run, f"umount -l {self.disk(node)}")
         for controller in "cpu", "blkio":

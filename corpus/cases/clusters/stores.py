@@ -67,6 +67,32 @@ class Etcd:
                 megabyte = field(1, b"/big") + field(2, bytes(1 << 20))
                 self._method(self.leader, "KV/Put")(megabyte, timeout=5)
 
+    def raise_alarm(self) -> None:
+        """Report a follower's data as corrupt, as etcd's own check does."""
+        member = int(self._status(0)["header"]["member_id"])
+        activate, corrupt = b"\x08\x01", b"\x18\x02"
+        request = activate + b"\x10" + varint(member) + corrupt
+        self._method(self.leader, "Maintenance/Alarm")(request, timeout=5)
+
+    def defragment(self) -> None:
+        # The slow disk stands in for a database of gigabytes.
+        self.hosts.limit_disk(0, 400_000, "bps")
+        in_background(self._method(0, "Maintenance/Defragment"), b"")
+
+    def log_in(self, per_second: int) -> None:
+        """Enable authentication, and let a client log in again and again."""
+        password = field(2, b"example")
+        requests = [("RoleAdd", field(1, b"root"))]
+        for user in field(1, b"root"), field(1, b"client"):  # The second has the certificate.
+            requests += [("UserAdd", user + password), ("UserGrantRole", user + field(2, b"root"))]
+        for method, request in (*requests, ("AuthEnable", b"")):
+            self._method(self.leader, f"Auth/{method}")(request, timeout=5)
+        login = field(1, b"root") + password
+        in_background(self._send, "Auth/Authenticate", login, per_second, [self.leader], [])
+
+    def block_clients(self) -> None:
+        self.hosts.block_ports(list(map(self._port, NODES)))
+
     def _port(self, node: int) -> int:
         return 2379 if self.hosts.are_apart else 2379 + 10 * node
 

@@ -22,7 +22,9 @@ from stores import Consul, Etcd
 TROUBLES = """
 disk=N, disks=N, leader-disk=N: one follower's disk, both, or the leader's take N writes a second;
 quota=N: the leader gets N% of a CPU; delay=N: packets take N ms; lists=N: N reads a second of all
-keys; fill: the database reaches its quota; kill: the leader dies; pause: a follower is stopped"""
+keys; fill: the database reaches its quota; kill: the leader dies; pause: a follower is stopped;
+no-space: a follower's disk is full; alarm: n0 is reported as corrupt; defrag: n0 is defragmented;
+logins=N: N logins a second; firewall: no client port can be reached"""
 SETTLE_SECONDS = 2
 
 
@@ -42,6 +44,16 @@ def cause(trouble: str, hosts: Hosts, store: Etcd | Consul) -> None:
             store.read_everything(int(amount))
         case "fill":
             store.fill()
+        case "no-space":
+            hosts.fill_disk(followers[0])
+        case "alarm":
+            store.raise_alarm()
+        case "defrag":
+            store.defragment()
+        case "logins":
+            store.log_in(int(amount))
+        case "firewall":
+            store.block_clients()
         case "kill":
             store.processes[store.leader].kill()
         case "pause":

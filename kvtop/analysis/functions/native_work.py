@@ -158,7 +158,8 @@ ACTIVITIES = (
     ),
     Activity(
         "hashing passwords",
-        "verify a password once per session or connection, not for every request",
+        "verify a password once per session, not for every request; "
+        "if other requests wait meanwhile, hash it in another thread",
         functions=(
             r"x?crypt(_r[an]?)?|_?crypt_blowfish\w*|BF_crypt|apr_password_validate",
             r"PKCS5_PBKDF2_HMAC\w*|EVP_PBE_scrypt|argon2\w*_(hash\w*|verify|ctx)",

@@ -404,9 +404,11 @@ def test_hostile_names_do_no_harm(tmp_path: Path, capsys: pytest.CaptureFixture[
 
 
 PAY = Path(__file__).parents[2] / "fixtures" / "pay"
+# In this pair, perf sampled the interpreter, and the Python frames were read separately.
+UNMERGED = PAY.with_name("recordings")
 REAL_RUNS = {
-    "before": RECORDINGS / "jsonschema.baseline.kvtop",
-    "after": RECORDINGS / "jsonschema.kvtop",
+    "before": UNMERGED / "jsonschema.baseline.kvtop",
+    "after": UNMERGED / "jsonschema.kvtop",
     "go-routes": RECORDINGS / "go-inlined.kvtop",
     "go-events": RECORDINGS / "go-memmove.kvtop",
     "awake": PAY / "awake.kvtop",

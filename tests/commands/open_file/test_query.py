@@ -39,7 +39,7 @@ def ask(capfd: pytest.CaptureFixture[str]) -> Ask:
 
 
 def test_once_prints_the_headline_of_a_live_run(ask: Ask) -> None:
-    assert "\nGET /books takes 219 ms: 93% in a loop with 151 calls" in ask("n-plus-one", "--once")
+    assert "\nGET /books takes 111 ms: 95% in a loop with 151 calls" in ask("n-plus-one", "--once")
 
 
 @pytest.mark.slow
@@ -83,7 +83,7 @@ def test_json_follows_the_schema_and_has_the_findings(ask: Ask) -> None:
 def test_a_long_statement_leaves_room_for_its_wait(ask: Ask) -> None:
     words = " ".join(ask("pgbench-locks", "--once").split())
 
-    assert "bid = ? takes up to 51 ms: 90% waiting for another transaction's lock" in words
+    assert "tid = ? takes up to 50 ms: 94% waiting for a lock in" in words
 
 
 def test_explain_adds_the_rules(ask: Ask) -> None:
@@ -122,12 +122,12 @@ def test_a_function_that_mostly_waits_has_the_line_of_its_wait(ask: Ask) -> None
 def test_a_synchronous_command_of_nodejs_is_not_idle(ask: Ask) -> None:
     text = ask("exec-sync", "--function", "execSync")
 
-    assert "waits for a child process 1.7 s" in text
+    assert "waits for a child process 1.4 s" in text
     assert "idle" not in text
 
 
 def test_a_builtin_without_a_name_is_no_caller(ask: Ask) -> None:
-    assert "23.8%  processTicksAndRejections" in ask("awaits-mixed", "--function", "load")
+    assert "15.3%  processTicksAndRejections" in ask("awaits-mixed", "--function", "load")
 
 
 def test_a_compiled_function_has_the_shares_of_its_lines(ask: Ask) -> None:
@@ -170,7 +170,7 @@ def test_an_unknown_name_lists_the_closest(ask: Ask, option: str, name: str, clo
 def test_the_table_of_a_port_is_about_all_of_its_handlers(ask: Ask) -> None:
     text = ask("login-server", "--route", "port 8000")
 
-    assert re.findall(r"^ *(\d+ ms) .*  total$", text, re.MULTILINE) == ["40 ms"]
+    assert re.findall(r"^ *(\d+ ms) .*  total$", text, re.MULTILINE) == ["41 ms"]
 
 
 def test_an_anonymous_function_is_found_as_the_headline_names_it(ask: Ask) -> None:

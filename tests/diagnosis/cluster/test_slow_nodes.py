@@ -155,7 +155,7 @@ def test_a_full_database_is_no_lost_quorum(cluster: Watched, alarm: str, refused
 def test_another_alarm_is_quoted(cluster: Watched) -> None:
     cluster.nodes["n2"].status = {"alarm": "alarm:CORRUPT"}
 
-    assert cluster.headline_after() == "Follower n2 has raised an alarm"
+    assert cluster.headline_after() == "Follower n2 reports an alarm"
     assert "CORRUPT" in cluster.shown[0].detail
 
 

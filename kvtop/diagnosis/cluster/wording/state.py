@@ -40,7 +40,7 @@ _STATES = {
     ProblemKind.RESTARTING: "is restarting",
     ProblemKind.NO_SPACE: "has no space left on its disk",
     ProblemKind.FULL: "has a full database",
-    ProblemKind.ALARM: "has raised an alarm",
+    ProblemKind.ALARM: "reports an alarm",
     ProblemKind.SHORT_OF_CPU: "is short of CPU",
     ProblemKind.SLOW_DISK: "has a slow disk",
     ProblemKind.LARGE_READS: "is busy with large reads",
