@@ -101,7 +101,10 @@ def test_without_a_terminal_it_suggests_batch_mode() -> None:
         (["watch", "--dir", "x"], "--dir; see kvtop watch --help"),
         (["frobnicate"], "no running program, container or unit is called frobnicate"),
         (["report", "x.kvtop", "-o", "x.pdf"], "must end in .html, .md, or add"),
-        (["diff", "a.kvtop", "b.kvtop", "-o", "x.sgv"], "must end in .json, .md, .svg, .txt"),
+        (
+            ["diff", "a.kvtop", "b.kvtop", "-o", "x.sgv"],
+            "must end in .html, .json, .md, .svg, .txt",
+        ),
         (["flame", "x.kvtop", "-o", "x.sgv"], ".pb.gz, or add --format"),
         (["reprot", "x.kvtop"], "did you mean report?"),
         (["python3", "a b.py"], "kvtop -- python3 'a b.py'"),
