@@ -35,7 +35,7 @@ _SEPARATORS = re.compile(r"""[\s'"`=,:;@&|<>()]+""")
 """What may surround a file name inside an argument: ``a.jar:b.jar``, ``@list``, ``sort <in``."""
 
 
-class FileKind(StrEnum):
+class ProtectedKind(StrEnum):
     """A kind of file that cannot be made again. The values are for messages."""
 
     PROGRAM = "a program"
@@ -46,22 +46,22 @@ class FileKind(StrEnum):
     NODE_DATA = "part of a node's data directory"
 
 
-_STORE_KINDS_BY_MAGIC = {b"KVTOPSNP": FileKind.BACKUP, b"KVTOPWAL": FileKind.STORE_LOG}
+_STORE_KINDS_BY_MAGIC = {b"KVTOPSNP": ProtectedKind.BACKUP, b"KVTOPWAL": ProtectedKind.STORE_LOG}
 
 
-class Output(NamedTuple):
+class OutputFile(NamedTuple):
     """A file that is about to be replaced or appended to."""
 
     option: str
     """The option that named the file, for messages."""
     path: Path
-    kind: FileKind | None = None
+    kind: ProtectedKind | None = None
     """What is written, if that is a protected kind. It may then replace a file of that kind."""
 
 
 def check_conversion(outputs: Collection[str], inputs: Collection[str]) -> None:
     """Check the ``-o`` files of a command that reads files. ``-`` means standard output."""
-    check_outputs([Output("-o", Path(name)) for name in outputs if name != STDOUT], inputs)
+    check_outputs([OutputFile("-o", Path(name)) for name in outputs if name != STDOUT], inputs)
     # After "kvtop flame x.folded >> x.folded", every stack would count twice.
     if STDOUT in outputs and Path("/dev/stdout").is_file():
         for name in inputs:
@@ -76,29 +76,33 @@ def check_run(config: Config) -> None:
         "--debug": config.debug,
         "--command-log": config.command_log,
     }
-    outputs = [Output(option, path) for option, path in paths.items() if path is not None]
+    outputs = [OutputFile(option, path) for option, path in paths.items() if path is not None]
     if config.record is not None:
-        outputs.append(Output("--record", config.record, FileKind.RECORDING))
+        outputs.append(OutputFile("--record", config.record, ProtectedKind.RECORDING))
         if os.path.lexists(config.record):
-            outputs.append(Output("--record", Path(f"{config.record}.old"), FileKind.RECORDING))
+            outputs.append(
+                OutputFile("--record", Path(f"{config.record}.old"), ProtectedKind.RECORDING)
+            )
     inputs = [path for path in (config.cacert, config.cert, config.key) if path is not None]
     if config.cluster.endswith(".toml"):
         inputs.append(Path(config.cluster))
     check_outputs(outputs, inputs, config.command)
     if config.report is not None and config.command:
         # Replacing the file that kvtop's output is redirected to would lose the command's output.
-        check_outputs([Output("--report", config.report)], command=("/dev/stdout", "/dev/stderr"))
+        check_outputs(
+            [OutputFile("--report", config.report)], command=("/dev/stdout", "/dev/stderr")
+        )
 
 
 def check_outputs(
-    outputs: Iterable[Output], inputs: Iterable[str | Path] = (), command: Sequence[str] = ()
+    outputs: Iterable[OutputFile], inputs: Iterable[str | Path] = (), command: Sequence[str] = ()
 ) -> None:
     """Raise UsageError if writing one of ``outputs`` would destroy a file. Nothing is changed.
 
     ``command`` is the profiled command, if there is one. Pipes, terminals and paths such as
     /dev/stdout are always accepted.
     """
-    files: dict[_Identity, Output] = {}
+    files: dict[_Identity, OutputFile] = {}
     for output in outputs:
         if is_stream(output.path):
             continue
@@ -117,13 +121,15 @@ def check_outputs(
             raise _refusal(output, f"is {kind}")
 
 
-def _reject_any(files: dict[_Identity, Output], others: Iterable[_Identity], reason: str) -> None:
+def _reject_any(
+    files: dict[_Identity, OutputFile], others: Iterable[_Identity], reason: str
+) -> None:
     for identity in others:
         if identity in files:
             raise _refusal(files[identity], reason)
 
 
-def _refusal(output: Output, reason: str) -> UsageError:
+def _refusal(output: OutputFile, reason: str) -> UsageError:
     return UsageError(f"{output.option} {output.path}: that file {reason}; choose another name.")
 
 
@@ -155,7 +161,7 @@ def _parts_of(argument: str) -> set[str]:
     return parts | joined_values
 
 
-def _kind_of(output: Output) -> FileKind | None:
+def _kind_of(output: OutputFile) -> ProtectedKind | None:
     """Return the protected kind of the file that is at an output's path now, if any."""
     try:
         status = output.path.stat()
@@ -169,7 +175,7 @@ def _kind_of(output: Output) -> FileKind | None:
 
     # A node's files are in its directory, or one level below.
     if any(map(is_node_directory, output.path.resolve().parents[:2])):
-        return FileKind.NODE_DATA
+        return ProtectedKind.NODE_DATA
     if not status.st_size:
         return None
     try:
@@ -179,9 +185,9 @@ def _kind_of(output: Output) -> FileKind | None:
             f"{output.option}: cannot replace {output.path}: {error.strerror}."
         ) from None
     if is_recording(head):
-        return FileKind.RECORDING
+        return ProtectedKind.RECORDING
     if is_perf_data(head):
-        return FileKind.PERF_DATA
+        return ProtectedKind.PERF_DATA
     if is_program(output.path.resolve()):
-        return FileKind.PROGRAM
+        return ProtectedKind.PROGRAM
     return _STORE_KINDS_BY_MAGIC.get(head[:8])

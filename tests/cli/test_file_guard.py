@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.cli.file_guard import FileKind, Output, check_outputs, check_run
+from kvtop.cli.file_guard import OutputFile, ProtectedKind, check_outputs, check_run
 from kvtop.cli.main import main
 from kvtop.cli.streams import OutputError, open_stdout_substitute
 from kvtop.config.settings import Config, UsageError
@@ -152,7 +152,7 @@ def test_the_installed_command_refuses_too(arguments: str, reason: str) -> None:
         lambda: check_run(Config(report=Path("log"), command=("sh", "-c", "git log | wc"))),
         lambda: check_run(Config(report=Path(os.devnull), command=("cat", os.devnull))),
         lambda: check_run(Config(report=Path("/dev/stdout"), debug=Path("/dev/stdout"))),
-        lambda: check_outputs([Output("backup", Path("store.bak"), FileKind.BACKUP)]),
+        lambda: check_outputs([OutputFile("backup", Path("store.bak"), ProtectedKind.BACKUP)]),
     ],
 )
 def test_ordinary_outputs_are_accepted(check: Callable[[], None]) -> None:
@@ -198,8 +198,8 @@ def test_not_even_a_backup_replaces_a_file_of_a_node(name: str) -> None:
     shutil.copy("store.bak", "data/store.bak")
 
     with pytest.raises(UsageError, match="a node's data directory"):
-        check_outputs([Output("backup", node / name, FileKind.BACKUP)])
-    check_outputs([Output("backup", Path("data/store.bak"), FileKind.BACKUP)])
+        check_outputs([OutputFile("backup", node / name, ProtectedKind.BACKUP)])
+    check_outputs([OutputFile("backup", Path("data/store.bak"), ProtectedKind.BACKUP)])
 
 
 @pytest.mark.live

@@ -12,7 +12,7 @@ from math import inf
 from pathlib import Path
 from typing import TextIO, TypeVar
 
-from kvtop.cli.file_guard import Output, check_outputs
+from kvtop.cli.file_guard import OutputFile, check_outputs
 from kvtop.cli.streams import STDOUT, open_stdout_substitute
 from kvtop.cli.targets import require_services
 from kvtop.collectors.perf.errors import counts_topdown
@@ -160,7 +160,7 @@ def _open_output(arguments: Namespace, options: StatOptions) -> AbstractContextM
         raise UsageError(f"kvtop stat makes no recording; use kvtop record -o {path}.")
     # The command writes to these streams.
     streams = ("/dev/stdout", "/dev/stderr") if options.command else ()
-    check_outputs([Output("-o", path)], command=(*options.command, *streams))
+    check_outputs([OutputFile("-o", path)], command=(*options.command, *streams))
     try:
         return open_stdout_substitute(path)
     except OSError as error:

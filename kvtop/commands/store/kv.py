@@ -189,12 +189,12 @@ async def _list_members(addresses: Addresses) -> int:
 
 
 async def _back_up(arguments: argparse.Namespace, addresses: Addresses) -> int:
-    from kvtop.cli.file_guard import FileKind, Output, check_outputs
+    from kvtop.cli.file_guard import OutputFile, ProtectedKind, check_outputs
     from kvtop.linux.output_files import replace_durably
     from kvtop.workload.storage.backup import write_backup
 
     inputs = [arguments.config] if arguments.config else []
-    check_outputs([Output("backup", arguments.file, FileKind.BACKUP)], inputs)
+    check_outputs([OutputFile("backup", arguments.file, ProtectedKind.BACKUP)], inputs)
     async with _clerk(arguments, addresses) as clerk:
         chunks = [chunk async for chunk in clerk.stream_backup()]
     try:

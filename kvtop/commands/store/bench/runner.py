@@ -18,7 +18,7 @@ from pathlib import Path
 import pyperf  # type: ignore[import-untyped]
 
 from kvtop import __version__
-from kvtop.cli.file_guard import Output, check_outputs
+from kvtop.cli.file_guard import OutputFile, check_outputs
 from kvtop.commands.store.bench.benchmark import Suite
 from kvtop.commands.store.bench.latencies import LatencyHook
 from kvtop.linux.output_files import open_own_file, write_file, write_new_file
@@ -51,7 +51,7 @@ def measure(
         signal.signal(signal.SIGTERM, signal.default_int_handler)
         die_with_parent(os.getppid(), signal.SIGTERM)
     paths = {"-o": runner.args.output, "--append": runner.args.append}
-    outputs = [Output(option, Path(path)) for option, path in paths.items() if path]
+    outputs = [OutputFile(option, Path(path)) for option, path in paths.items() if path]
     check_outputs(outputs, [baseline] if baseline else [])
     with _redirected(runner.args, "output"), _redirected(runner.args, "append"):
         results = []
