@@ -123,5 +123,7 @@ def test_the_diagnosis_and_the_endpoints_divide_a_stalled_put_alike() -> None:
     put = next(table for table in tables if table.caption.startswith("Time per request (Put"))
 
     in_diagnosis = [row.amount for row in report.shown_findings[0].outline if row.depth <= 1]
-    in_endpoints = [mean for mean, _, text in put.rows if text[0].isalpha()]
+    # The diagnosis leaves out the 1% that is not attributed.
+    phases = (row for row in put.rows if row[2][0].isalpha() and row[2] != "not attributed")
+    in_endpoints = [mean for mean, _, _ in phases]
     assert sorted(in_diagnosis) == sorted(in_endpoints)
