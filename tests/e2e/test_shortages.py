@@ -77,9 +77,9 @@ def test_a_limit_that_is_too_low_is_named(limit: str, attach: list[str]) -> None
     assert_refused(result, f"ulimit {limit.split()[0]}")
 
 
-@pytest.mark.parametrize("limit", ["-v 350000", "-d 250000", "-t 1"])
+@pytest.mark.parametrize("limit", ["-v 150000", "-d 80000", "-t 1"])
 def test_a_limit_that_stops_the_reading_of_a_file_is_named(limit: str) -> None:
-    stacks = "yes 'main;work 1'"
+    stacks = "seq -f 'main;work%.0f 1' inf"
     if limit.startswith("-t"):
         stacks = r"seq -f $'app 7 %.0f.5: 1 cpu-clock:\n\t11a2 main (/app)\n' inf"
     preparation = f"exec < <({stacks} 2> /dev/null) && ulimit {limit}"

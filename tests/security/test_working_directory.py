@@ -52,7 +52,7 @@ def test_a_pipe_named_vmlinux_does_not_block_perf(tmp_path: Path) -> None:
 def test_plain_python_would_run_the_planted_module(tmp_path: Path) -> None:
     evidence = plant_module(tmp_path, "argparse")
 
-    subprocess.run([sys.executable, "-m", "kvtop", "--version"], cwd=tmp_path)
+    subprocess.run([sys.executable, "-m", "kvtop", "flame", "--help"], cwd=tmp_path)
 
     assert evidence.exists()
 
