@@ -98,6 +98,13 @@ async def test_a_native_graph_of_unnamed_code_needs_all_frames(
     assert ("Native and kernel" in await screen("java-serial", tmp_path, *keys)) is is_shown
 
 
+@pytest.mark.parametrize(("case", "is_offered"), [("polled-hotspot", True), ("assets", False)])
+async def test_perf_top_offers_the_native_code_that_polled_stacks_lack(
+    tmp_path: Path, case: str, is_offered: bool
+) -> None:
+    assert ("a native code" in await screen(case, tmp_path, "2")) is is_offered
+
+
 def test_the_flamegraphs_of_a_report_merge_the_workers() -> None:
     source = open_input(str(RECORDINGS / "ok-django.kvtop"))
     workers = "gunicorn(46)", "gunicorn(52)"

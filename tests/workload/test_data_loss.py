@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from kvtop.workload.clerk.clerk import Clerk, Cluster, DeadlinePassed, Refused
 from kvtop.workload.node.kvserver import KvServer, Options
@@ -158,6 +159,17 @@ async def test_the_only_voter_does_not_start_without_its_log(store: Store, delet
     with pytest.raises(ValueError, match=r"log .* is missing"):
         KvServer(options, lambda: None)
     assert not list(store.path(0).glob("log/*.wal"))
+
+
+async def test_the_only_voter_can_be_forced_to_start_without_its_log(store: Store) -> None:
+    options = store.options(0, voters=(0,))
+    await (await started(options)).stop()
+    shutil.rmtree(store.path(0) / "log")
+
+    store.nodes[0] = await started(replace(options, force_new_cluster=True))
+
+    await until(lambda: store.nodes[0].server.serving)
+    assert store.nodes[0].server.raft.configuration.voters == {0}
 
 
 async def test_a_removed_number_can_neither_be_added_nor_join(store: Store) -> None:
