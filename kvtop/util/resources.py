@@ -38,9 +38,10 @@ class ShortageError(Exception):
 
 def raise_low_open_file_limit() -> None:
     """Raise the soft RLIMIT_NOFILE to Linux's default, as far as the hard limit allows."""
-    soft, hard = OPEN_FILE_LIMITS_AT_START
-    if soft < _DEFAULT_OPEN_FILES:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, _DEFAULT_OPEN_FILES), hard))
+    if open_file_limit() < _DEFAULT_OPEN_FILES:
+        from kvtop.util.process import raise_open_file_limit  # A usual start must not wait for it.
+
+        raise_open_file_limit(_DEFAULT_OPEN_FILES)
 
 
 def require_working_directory() -> None:
