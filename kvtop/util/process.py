@@ -27,6 +27,9 @@ _PR_SET_CHILD_SUBREAPER = 36
 _COMMAND_NOT_FOUND = 127  # the exit code that a shell uses
 _libc = ctypes.CDLL(None)
 """The C library, loaded at import time because dlopen is not safe between fork and exec."""
+# glibc loads this library when the first daemon thread exits, and aborts if memory is short then.
+with suppress(OSError):
+    ctypes.CDLL("libgcc_s.so.1")
 
 
 def module_command(module: str) -> list[str]:

@@ -186,3 +186,13 @@ def test_a_lack_of_descriptors_is_not_taken_for_an_exit(read: Callable[[int], ob
     explanation = explanation_under_limit(resource.RLIMIT_NOFILE, lambda: read(os.getppid()))
 
     assert "limit of open files" in explanation
+
+
+def test_a_failed_frame_allocation_is_a_shortage_only_under_a_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    error = SystemError("error return without exception set")
+    assert resources.explain_shortage(error) == ""
+
+    monkeypatch.setattr(resources, "_DATA_LIMIT_AT_START", 30 << 20)
+    assert "ulimit -d allows 30 MB" in resources.explain_shortage(error)
