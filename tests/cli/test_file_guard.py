@@ -17,7 +17,7 @@ from kvtop.cli.main import main
 from kvtop.cli.streams import OutputError, open_stdout_substitute
 from kvtop.config.settings import Config, UsageError
 from kvtop.workload.storage.backup import write_backup
-from kvtop.workload.storage.directory import Identity, load_or_save_identity, lock_directory
+from kvtop.workload.storage.directory import Identity, lock_directory, save_identity
 from tests.collectors.helpers import KVTOP
 from tests.corpus.selection import RUNS
 from tests.factories.perf_data import perf_data
@@ -190,7 +190,7 @@ def test_a_report_that_does_not_fit_leaves_the_earlier_one() -> None:
 def test_not_even_a_backup_replaces_a_file_of_a_node(name: str) -> None:
     node = Path("data/node0")
     lock_directory(node).close()
-    load_or_save_identity(node, Identity(0, 7, (0,)))
+    save_identity(node, Identity(0, 7, (0,)))
     for directory in "log", "snapshots":
         (node / directory).mkdir()
     (node / "log/stamp").touch()

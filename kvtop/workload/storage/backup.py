@@ -10,8 +10,8 @@ from kvtop.workload.raft.types import Configuration, SnapshotMeta
 from kvtop.workload.storage.directory import (
     RESTORED_MARKER,
     Identity,
-    load_or_save_identity,
     make_directory,
+    save_identity,
 )
 from kvtop.workload.storage.snapshots import SnapshotFile, encode_snapshot, save_snapshot
 
@@ -39,7 +39,7 @@ def restore(backup: SnapshotFile, directory: Path, identity: Identity) -> None:
     chunks = (backup.read(offset, _CHUNK_BYTES) for offset in range(0, backup.size, _CHUNK_BYTES))
     save_snapshot(snapshots, _meta(identity.voters), chunks)
     (directory / RESTORED_MARKER).touch()
-    load_or_save_identity(directory, identity, replace=True)
+    save_identity(directory, identity)
 
 
 def _meta(voters: Iterable[int]) -> SnapshotMeta:

@@ -79,22 +79,8 @@ def read_identity(directory: Path) -> Identity | None:
     return identity
 
 
-def load_or_save_identity(directory: Path, identity: Identity, replace: bool = False) -> Identity:
-    """Return the identity saved in ``directory``.
-
-    ``identity`` is saved first if the directory has none, or if ``replace`` is set. Raises OSError,
-    or ValueError if the directory belongs to another node.
-    """
-    saved = read_identity(directory)
-    if saved is None or replace:
-        _save(directory, identity)
-        return identity
-    if saved.node != identity.node:
-        raise ValueError(f"{directory} holds the data of node {saved.node}, not {identity.node}")
-    return saved
-
-
-def _save(directory: Path, identity: Identity) -> None:
+def save_identity(directory: Path, identity: Identity) -> None:
+    """Replace the directory's identity, atomically and durably. Raises OSError."""
     make_directory(directory)
     temporary = directory / f"{_IDENTITY_FILE}.tmp"
     with temporary.open("w") as file:

@@ -10,9 +10,9 @@ from kvtop.cli.main import main
 from kvtop.workload.storage.backup import write_backup
 from kvtop.workload.storage.directory import (
     Identity,
-    load_or_save_identity,
     lock_directory,
     read_identity,
+    save_identity,
 )
 
 
@@ -22,7 +22,7 @@ def store_with_one_used_node(tmp_path, monkeypatch):
     lines = (f"node{n}ip=127.0.0.1\nnode{n}port={7000 + n}\n" for n in range(3))
     Path("test.conf").write_text("".join(lines))
     lock_directory(Path("data/node1")).close()
-    load_or_save_identity(Path("data/node1"), Identity(1, 7, (0, 1, 2)))
+    save_identity(Path("data/node1"), Identity(1, 7, (0, 1, 2)))
     Path("data/node1/log").mkdir(0o700)
     with Path("store.bak").open("wb") as file:
         write_backup(file, [b"data"])

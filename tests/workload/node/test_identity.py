@@ -12,7 +12,7 @@ from kvtop.workload.clerk.clerk import Clerk, Cluster, discover
 from kvtop.workload.node.kvserver import Options
 from kvtop.workload.node.main import Node
 from kvtop.workload.rpc.peers import NodeAddress
-from kvtop.workload.storage.directory import Identity, load_or_save_identity, read_identity
+from kvtop.workload.storage.directory import Identity, read_identity, save_identity
 from kvtop.workload.supervisor.plan import free_ports
 from tests.collectors.helpers import until
 from tests.workload.conftest import leader_of, started
@@ -88,20 +88,27 @@ async def test_old_members_cannot_interfere_with_a_forced_new_cluster(
 FIRST_IDENTITY = Identity(1, 77, (0, 1, 2))
 
 
-def test_a_directory_keeps_its_first_identity(tmp_path: Path) -> None:
+@pytest.mark.live
+async def test_a_directory_keeps_its_first_identity(tmp_path: Path) -> None:
+    addresses = dict(enumerate(NodeAddress("127.0.0.1", port) for port in free_ports(2)))
     directory = tmp_path / "new"
-    assert read_identity(directory) is None
+    node = await started(Options(0, {0: addresses[0]}, (0,), directory, cluster=77))
+    await leader_of([node])
+    await node.stop()
 
-    assert load_or_save_identity(directory, FIRST_IDENTITY) == FIRST_IDENTITY
     # A later config file may list more nodes, but the initial voters must not change.
-    assert load_or_save_identity(directory, Identity(1, 5, (0, 1, 2, 3, 4))) == FIRST_IDENTITY
+    await (await started(Options(0, addresses, (0, 1), directory, cluster=5))).stop()
+
+    assert read_identity(directory) == Identity(0, 77, (0,))
 
 
-def test_the_directory_of_another_node_is_refused(tmp_path: Path) -> None:
-    load_or_save_identity(tmp_path, FIRST_IDENTITY)
+@pytest.mark.live
+async def test_the_directory_of_another_node_is_refused(tmp_path: Path) -> None:
+    addresses = dict(enumerate(NodeAddress("127.0.0.1", port) for port in free_ports(3)))
+    save_identity(tmp_path, FIRST_IDENTITY)
 
     with pytest.raises(ValueError, match="data of node 1, not 2"):
-        load_or_save_identity(tmp_path, Identity(2, 77, (0, 1, 2)))
+        await started(Options(2, addresses, (0, 1, 2), tmp_path, cluster=77))
 
 
 @pytest.mark.parametrize(
