@@ -33,12 +33,15 @@ _debug_info = cache(DebugInfo)
 def main() -> None:
     """Answer address lookups until EOF.
 
-    ``argv[1]`` is JSON: the parent's PID, the file descriptor, the heap limit and the credentials.
+    ``argv[1]`` is JSON: the parent's PID, the file descriptor, the heap limit, the credentials, and
+    whether libdw may open the .dwo and dwz files that the file names.
     """
-    parent, descriptor, max_heap_bytes, credentials = json.loads(sys.argv[1])
+    parent, descriptor, max_heap_bytes, credentials, may_open_files = json.loads(sys.argv[1])
     _load_libraries()
     _confine(Credentials(*credentials), max_heap_bytes)
-    die_with_parent(parent, signal.SIGKILL)  # Last, because changing the user cancels it.
+    die_with_parent(parent, signal.SIGKILL)  # Changing the user would cancel this.
+    if not may_open_files:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (0, 0))
     channel.send([])
     while (addresses := channel.receive()) is not None:
         channel.send([_answer(descriptor, address) for address in addresses])

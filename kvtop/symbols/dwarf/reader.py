@@ -85,22 +85,26 @@ class _TooManyNamesError(Exception):
 class DwarfReader:
     """Looks up addresses in one object's DWARF through a helper process. It is thread-safe."""
 
-    def __init__(self, pid: int, elf: ElfFile, is_targets_own: bool, heap_bytes: int) -> None:
+    def __init__(
+        self, pid: int, elf: ElfFile, is_targets_own: bool, is_from_distribution: bool
+    ) -> None:
         """Duplicate the file's descriptor, so that rebuilding the program does not affect lookups.
 
         The helper process runs as the target's user if that user is root, or if the file was opened
         as that user (``is_targets_own``). Otherwise it runs as nobody. For a target in a container
-        or chroot, it always runs as nobody.
+        or chroot, it always runs as nobody, and cannot open the files that the target's own debug
+        information names, because libdw would look for them on the host.
         """
         self.problem = ""
         """Why some addresses have no lines, and what to do; '' if nothing went wrong."""
         self._descriptor = descriptor = os.dup(elf.fileno())
-        self._heap_bytes = heap_bytes
+        self._heap_bytes = share_of(elf, is_from_distribution)
         weakref.finalize(self, os.close, descriptor)
         self._modified_at = os.fstat(descriptor).st_mtime_ns
         self._context = gateway.context_of(pid)
         credentials = gateway.credentials_for_tools(pid)
         self._credentials = credentials if is_targets_own or credentials.uid == 0 else NOBODY
+        self._may_open_files = is_from_distribution or self._context.shares_root
         self._names: dict[str, str] = {}
         self._name_bytes = 0
 
@@ -119,13 +123,12 @@ class DwarfReader:
             if (separate := debug_file(code)) is None:
                 with closing(ElfFile(open_debug_info(code.pid, code.path))) as elf:
                     if elf.has_lines():
-                        share = share_of(elf, is_from_distribution=False)
-                        return cls(code.pid, elf, not is_held_by_kvtop(code.path), share)
+                        is_targets_own = not is_held_by_kvtop(code.path)
+                        return cls(code.pid, elf, is_targets_own, is_from_distribution=False)
                     separate = system_debug_file(elf.build_id())
             with closing(ElfFile(separate)) as elf:
                 if elf.has_lines():
-                    share = share_of(elf, is_from_distribution=True)
-                    return cls(code.pid, elf, is_targets_own=False, heap_bytes=share)
+                    return cls(code.pid, elf, is_targets_own=False, is_from_distribution=True)
         return None
 
     @property
@@ -241,7 +244,8 @@ class DwarfReader:
 
     @contextmanager
     def _connect(self) -> Iterator[tuple[subprocess.Popen[bytes], socket.socket]]:
-        arguments = json.dumps([os.getpid(), self._descriptor, self._heap_bytes, self._credentials])
+        limits = self._heap_bytes, self._credentials, self._may_open_files
+        arguments = json.dumps([os.getpid(), self._descriptor, *limits])
         ours, theirs = socket.socketpair()
         with ours, theirs:
             self._connection = ours

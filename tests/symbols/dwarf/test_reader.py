@@ -9,6 +9,7 @@ import signal
 import sys
 from contextlib import ExitStack, closing
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 
@@ -17,8 +18,9 @@ from kvtop.symbols.dwarf import reader
 from kvtop.symbols.dwarf.memory import MIN_SHARE_BYTES, MemoryBudget
 from kvtop.symbols.dwarf.reader import DwarfReader
 from kvtop.symbols.elf import ElfFile
-from tests.collectors.helpers import until
-from tests.environment import needs_tool
+from kvtop.symbols.objects import CodeAddress
+from tests.collectors.helpers import processes, read_line, until
+from tests.environment import MOUNTS, needs, needs_tool
 from tests.symbols.dwarf.programs import PATIENCE_SECONDS, build, functions_of, output, reader_of
 
 pytestmark = [pytest.mark.live, needs_tool("g++")]
@@ -72,6 +74,24 @@ def test_a_missing_dwo_file_is_reported(tmp_path: Path) -> None:
     program = build(tmp_path, "g++ -O2 -g -gsplit-dwarf")
     next(tmp_path.glob("*.dwo")).unlink()
     assert ".dwo files are missing" in problem_of(program)
+
+
+@needs(MOUNTS)
+@pytest.mark.parametrize(("option", "problem"), [("-gsplit-dwarf", ".dwo files"), ("-gz", "")])
+def test_a_program_in_a_container_gets_no_dwo_file_of_the_host(option: str, problem: str) -> None:
+    in_container = "unshare", "--mount", "sh", "-c", "echo; exec sleep 600"
+    with TemporaryDirectory() as name, processes(in_container) as (target,):
+        directory = Path(name)
+        program = build(directory, f"g++ -O2 -g {option}")
+        output("chmod", "-R", "a+rX", directory)
+        read_line(target)
+        dwarf = DwarfReader.open(CodeAddress(target.pid, str(program), 0, raw=False))
+        assert dwarf is not None
+
+        answers = dwarf.read_once(functions_of(program)["main"], PATIENCE_SECONDS)
+
+    assert any(answers.values()) == (not problem)
+    assert problem in dwarf.problem
 
 
 def test_a_dwz_file_of_another_build_is_not_used(original: Path, program: Path) -> None:
