@@ -100,7 +100,10 @@ setTimeout(() => 0, 6e5);
         (signal.SIGHUP, ["processTimers", "listOnTimeout", "timer"]),
     ],
 )
-async def test_a_timer_is_on_the_stack_only_while_it_runs(trigger: int, callers: list[str]) -> None:
+@pytest.mark.parametrize("has_seen_poll", [True, False])
+async def test_a_timer_is_on_the_stack_only_while_it_runs(
+    trigger: int, callers: list[str], has_seen_poll: bool
+) -> None:
     with processes(["node", "-e", TIMER_AND_HANDLER]) as (node,), Memory(node.pid) as memory:
         assert read_line(node)
         unwinder = attach(LoadedProgram(memory, proc_bytes(f"{node.pid}/maps")))
@@ -112,6 +115,8 @@ async def test_a_timer_is_on_the_stack_only_while_it_runs(trigger: int, callers:
             return [*(at.function for at in unwinder.blocked_stack(1, call)), syscall]
 
         await until(lambda: functions_in("epoll"))
+        if not has_seen_poll:
+            unwinder = attach(LoadedProgram(memory, proc_bytes(f"{node.pid}/maps")))
         node.send_signal(trigger)
         functions = await until(lambda: functions_in("read"))
 

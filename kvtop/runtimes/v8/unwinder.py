@@ -13,6 +13,7 @@ post-mortem debuggers. Relative to its frame pointer, a frame has these words:
 from __future__ import annotations
 
 import codecs
+import os
 import struct
 import time
 from contextlib import suppress
@@ -39,6 +40,9 @@ _STRONG_POINTER_MASK = 3  # A weak reference has both of these bits set.
 
 # Words relative to a frame pointer; see the module's docstring.
 _BUILTIN_SLOT, _RETURN_SLOT, _MARKER_SLOT, _FUNCTION_SLOT = 3, 1, -1, -2
+_OUTER_EXIT_SLOT = -3 if os.uname().machine == "aarch64" else -8
+"""The word of an entry frame that points to the next exit frame further out, or is 0 if no
+JavaScript runs there. It is V8's ``EntryFrameConstants::kNextExitFrameFPOffset``."""
 
 _MAX_INLINED_LOCAL_NAMES = 75  # With more, a ScopeInfo has their names in a hash table.
 _SCOPE_INFO_TAIL = struct.Struct("9Q")
@@ -213,6 +217,9 @@ class V8Unwinder:
             is_called_from_cpp = words[next_frame + _MARKER_SLOT] in self._entry_markers
             if is_exit or is_called_from_cpp:
                 confirmed = len(functions)
+            outer_exit = next_frame + _OUTER_EXIT_SLOT
+            if is_called_from_cpp and outer_exit >= 0 and not words[outer_exit]:
+                break  # Whatever looks like a frame further out is left over from earlier calls.
         is_whole_stack = len(data) < STACK_BYTES
         if is_whole_stack and not is_called_from_cpp:
             del functions[confirmed:]  # Real JavaScript frames end in an entry frame.
