@@ -13,7 +13,7 @@ from __future__ import annotations
 import time
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence, Set
 from operator import attrgetter
 
 from msgspec.structs import replace
@@ -22,6 +22,7 @@ from kvtop.collectors.requests.records import Exchange
 from kvtop.linux.process_owner import Owner, owner_of
 from kvtop.model.events import (
     UNIX_SOCKET,
+    LifeEvent,
     OnFile,
     OnFutex,
     OnSocket,
@@ -29,7 +30,10 @@ from kvtop.model.events import (
     OutboundActivity,
     ProcessActivity,
     StackSample,
+    ThreadExit,
     ThreadInterval,
+    ThreadObservations,
+    ThreadRename,
     WaitObject,
 )
 from kvtop.model.profile.frames import Frame
@@ -119,7 +123,7 @@ class Privacy:
     def intervals(self, intervals: Iterable[ThreadInterval]) -> tuple[ThreadInterval, ...]:
         """Return the intervals, with the awaited object redacted for other users' processes."""
         return tuple(
-            replace(interval, waits_on=_PRIVATE_OBJECTS.get(type(interval.waits_on)))
+            _private_interval(interval)
             if interval.waits_on is not None and self.is_private(interval.pid)
             else interval
             for interval in intervals
@@ -161,6 +165,31 @@ class Privacy:
                 stacks[sample.stack] = table.stack_id(list(frames))
             result.append(sample._replace(comm=PRIVATE, stack=stacks[sample.stack]))
         return tuple(result)
+
+
+def with_private_threads(observations: ThreadObservations, pids: Set[int]) -> ThreadObservations:
+    """Redact the command lines, thread names and awaited objects of the processes ``pids``."""
+    intervals = (
+        _private_interval(interval) if interval.pid in pids else interval
+        for interval in observations.intervals
+    )
+    life_events = (
+        _private_life_event(event) if event.pid in pids else event
+        for event in observations.life_events
+    )
+    return replace(observations, intervals=tuple(intervals), life_events=tuple(life_events))
+
+
+def _private_interval(interval: ThreadInterval) -> ThreadInterval:
+    return replace(interval, waits_on=_PRIVATE_OBJECTS.get(type(interval.waits_on)))
+
+
+def _private_life_event(event: LifeEvent) -> LifeEvent:
+    if isinstance(event, ThreadRename):
+        event = replace(event, command="")
+    if isinstance(event, ThreadExit) or event.tid == event.pid:
+        return event
+    return replace(event, name=PRIVATE)
 
 
 def _private_call(call: Exchange) -> Exchange:

@@ -8,6 +8,7 @@ from collections.abc import Container, Sequence
 from msgspec.structs import replace
 
 from kvtop.collectors.peers.members import ConnectedMembers
+from kvtop.collectors.privacy import with_private_threads
 from kvtop.collectors.target_watch import TargetWatch
 from kvtop.config.settings import Config
 from kvtop.model.events import (
@@ -21,6 +22,7 @@ from kvtop.model.events import (
     StackSample,
     Target,
     TargetsChanged,
+    ThreadObservations,
     UpstreamBatch,
 )
 from kvtop.session.base import Step
@@ -101,11 +103,13 @@ class ProgramSession(ProcessTreeSession):
         return () if has_data else [found, *self._perf_steps]
 
     def emit(self, event: Event) -> None:
-        """Apply an event, dropping samples from descendants that belong to other users."""
+        """Apply an event, without the private data of descendants that belong to other users."""
         if isinstance(event, CrashStack) and event.pid in self._foreign_pids:
             return
         if isinstance(event, Batch) and not isinstance(event, UpstreamBatch):
             event = replace(event, samples=self._without_foreign_samples(event.samples))
+        if isinstance(event, ThreadObservations) and (foreign := self._foreign_pids_in(event)):
+            event = with_private_threads(event, foreign)
         super().emit(event)
         if self._warnings:
             text = " ".join(self._warnings)
@@ -113,6 +117,12 @@ class ProgramSession(ProcessTreeSession):
             super().emit(LogLine(time.monotonic(), TARGETS, "warning", text))
             # A report has no log, and the diagnosis must not call a parent idle.
             super().emit(CollectorStatus(time.monotonic(), TARGETS, Health.DEGRADED, text))
+
+    def _foreign_pids_in(self, event: ThreadObservations) -> set[int]:
+        pids = {interval.pid for interval in event.intervals}
+        pids.update(life_event.pid for life_event in event.life_events)
+        pids.difference_update(target.pid for target in self.state.targets.values())
+        return {pid for pid in pids if pid in self._foreign_pids}
 
     def _without_foreign_samples(self, samples: tuple[StackSample, ...]) -> tuple[StackSample, ...]:
         own = {pid for pid in {sample.pid for sample in samples} if pid not in self._foreign_pids}

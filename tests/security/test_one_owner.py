@@ -7,6 +7,7 @@ import shutil
 import signal
 import socket
 import subprocess
+import time
 from typing import Any
 
 import pytest
@@ -19,7 +20,7 @@ from kvtop.targets.lookup import find_services
 from kvtop.targets.rules import ProcessSelection, find
 from kvtop.targets.services import ForeignProcesses
 from tests.collectors.helpers import KVTOP, processes, read_line, running, send_line, until
-from tests.environment import PID_NAMESPACES, needs, needs_perf
+from tests.environment import PID_NAMESPACES, needs, needs_bpf, needs_perf
 from tests.security.attacker import ATTACKER, Sandbox
 from tests.security.test_followed_servers import text_so_far
 
@@ -46,6 +47,19 @@ for line in sys.stdin:
         signal.pause()
 """
 """For each line, it starts a worker of that user, or else the given program."""
+CRON = """
+import os, signal, sys
+print()
+for line in sys.stdin:
+    uid, *program = line.split()
+    os.seteuid(int(uid))
+    if not os.fork():
+        os.setresuid(*3 * [int(uid)])
+        print(os.getpid())
+        os.execvp(program[0], program) if program else signal.pause()
+    os.seteuid(0)
+"""
+"""Like `MASTER`, but kvtop cannot catch a child while it still runs as root."""
 POOLS = """
 import os, signal, socket, sys
 listeners = [socket.create_server((host, {port})) for host in ("127.0.0.1", "127.0.0.2")]
@@ -213,6 +227,34 @@ async def test_a_recording_lacks_another_users_program_of_the_same_parent(sandbo
 
     assert b"are left out" in report
     assert "key of payroll" not in text_so_far(recording)
+
+
+@needs_perf
+@needs_bpf
+async def test_a_recording_lacks_the_arguments_and_files_of_another_users_child(
+    sandbox: Sandbox,
+) -> None:
+    master, recording = sandbox.start_python(CRON, **AS_ROOT), sandbox.root_only / "run.kvtop"
+    start_child(master, f"{ATTACKER}")
+    for name in "orders", "salaries":
+        os.mkfifo(sandbox.directory / name)
+        (sandbox.directory / name).chmod(0o666)
+
+    def starts_traced_children() -> bool:
+        start_child(master, f"{ATTACKER + 1} sed -n p {sandbox.directory}/salaries")
+        start_child(master, f"{ATTACKER} sed -n p {sandbox.directory}/orders")
+        time.sleep(0.2)  # This limits the number of children.
+        return '"sed","sed -n p' in text_so_far(recording)
+
+    options = ["--once", "--duration", "120", "--record", str(recording)]
+    with processes([*KVTOP, *options, str(master.pid)]) as (kvtop,):
+        await until(lambda: '"TargetsChanged",' in text_so_far(recording))
+        await until(starts_traced_children)
+        kvtop.terminate()
+        kvtop.communicate()
+
+    assert "orders" in text_so_far(recording)
+    assert "salaries" not in text_so_far(recording)
 
 
 @pytest.mark.slow
