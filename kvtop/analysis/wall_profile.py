@@ -38,9 +38,6 @@ class WaitOptions(Struct, frozen=True):
 
     includes_idle: bool = False
     """Whether the time of idle, stopped and unobserved threads is included."""
-    native: bool = False
-    """Whether waits have native stacks, where recorded, instead of the stacks that a language's
-    runtime reports, such as Python's."""
     shows_wakers: bool = False
     """Whether to append a frame that names the waking thread to each wait's stack, where known."""
     includes_run_queue: bool = True
@@ -56,7 +53,7 @@ def wall_profile(
     """
     timeline, table = timeline_of(state), state.table
     threads = defaultdict[tuple[int, int], dict[int, int]](dict)
-    for piece in timeline.slices(sample_filter, options.native):
+    for piece in timeline.slices(sample_filter):
         if waits_only and piece.state is ThreadState.ON_CPU:
             continue
         if piece.state is ThreadState.RUNNABLE and not options.includes_run_queue:

@@ -13,7 +13,20 @@ from textual.widgets import Input
 
 from kvtop.app.screens.flamegraph import FlamegraphScreen
 from kvtop.app.screens.function import FunctionScreen
-from kvtop.model.events import ON_CPU, ProcessUsage, RuntimeSampleBatch, SampleBatch, StackSample
+from kvtop.model.events import (
+    BLOCKED,
+    ON_CPU,
+    WALL_CLOCK,
+    KernelState,
+    Precision,
+    ProcessUsage,
+    RuntimeSampleBatch,
+    SampleBatch,
+    StackSample,
+    ThreadInterval,
+    ThreadObservations,
+    WaitBatch,
+)
 from kvtop.model.profile.frames import UNSAMPLED_KERNEL, Frame, make_frame, managed_frame
 from kvtop.model.profile.scope import WindowStart
 from kvtop.model.profile.stacks import StackTable
@@ -385,6 +398,25 @@ async def test_python_and_perf_frames_are_shown_but_not_joined(tmp_path: Path) -
         python, native = widget_text(screen.flamegraph), widget_text(screen.native)
         assert "build_csv" in python and "memmove" not in python
         assert "memmove" in native and "build_csv" not in native
+
+
+async def test_an_early_native_wait_does_not_stand_for_later_python_waits(tmp_path: Path) -> None:
+    state = python_without_perf_support()
+    native = stack(state.table, "main", "nanosleep")
+    python = state.table.stack_id([state.table.intern(managed_frame("rest", "/srv/slow.py", 3))])
+    state.apply(WaitBatch((StackSample(START + 2.1, 7, 7, "app", BLOCKED, 10**8, native),)))
+    for second in range(3, 9):
+        end = START + second
+        sample = StackSample(end, 7, 7, "app", WALL_CLOCK, 10**9, python)
+        state.apply(RuntimeSampleBatch((sample,)))
+        wait = ThreadInterval(7, 7, end - 1, end, 1.0, KernelState.SYNC, Precision.SAMPLED)
+        state.apply(ThreadObservations(end, (wait,)))
+    advance(state, 9)
+
+    async with dashboard(tmp_path, state) as run:
+        text = await run.press("w", "a")
+
+    assert "rest" in text and "nanosleep" not in text
 
 
 async def test_a_refresh_may_come_before_the_screen_has_its_panes(tmp_path: Path) -> None:

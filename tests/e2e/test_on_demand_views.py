@@ -54,9 +54,8 @@ def test_off_cpu_flamegraph_is_shown_and_saved_in_milliseconds(tmp_path: Path) -
         terminal.wait_for("task-clock")
         terminal.keys("w")
         terminal.wait_for("Flamegraph · off-CPU")
-        terminal.keys("a")  # adds the pane with native and kernel frames
         run_command(terminal, "idle waits")
-        terminal.wait_for(r"including idle waits[\s\S]*all · [1-9][\d,]* ms[\s\S]*nanosleep")
+        terminal.wait_for(r"all · [1-9][\d,]* ms[\s\S]*<module>[\s\S]*including idle waits")
         terminal.keys("s")
         terminal.wait_for("Saved")
         quit_and_check_children(terminal)

@@ -24,7 +24,6 @@ from kvtop.model.events import Health
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.model import Split
 from kvtop.model.profile.scope import Scope, to_milliseconds
-from kvtop.model.profile.stacks import merge_counts
 from kvtop.model.profile.tree import ROOT, Groups
 from kvtop.util.formatting import plural
 from kvtop.util.sanitize import safe_text
@@ -246,7 +245,7 @@ class FlamegraphScreen(GraphScreen):
         if self.graph is self.native and not self.native.display:
             self.activate(self.flamegraph)
             self.flamegraph.focus()
-        self.flamegraph.unit = self.native.unit = "samples" if self.clock is Clock.CPU else "ms"
+        self.flamegraph.unit = "samples" if self.clock is Clock.CPU else "ms"
         self.flamegraph.empty_message = self._empty_message()
         self.flamegraph.set_title(f"Flamegraph · {self.clock} · {self._mode_text()}")
         self.show_groups(self.flamegraph, groups, self._caption())
@@ -262,41 +261,29 @@ class FlamegraphScreen(GraphScreen):
         return super().function_rows()
 
     def _groups(self) -> tuple[Groups, Groups]:
-        if self.clock is Clock.CPU:
-            cpu = self.snapshot.cpu
-            groups = grouped(self.state, cpu, self.grouping)
-            native_groups: Groups = {}
-            if cpu.runtime.share and self.viewer.scope.all_frames:
-                native = self.snapshot.profile(Measure.NATIVE)
-                native_groups = grouped(self.state, native, self.grouping)
-        else:
-            groups = self._wait_groups(self.grouping, native=False)
-            native_groups = self._native_wait_groups(groups, self.grouping)
-        return groups, native_groups
+        """Return the stacks of the main graph and of the native graph.
 
-    def _wait_groups(self, grouping: Split, native: bool) -> Groups:
+        Waits have no native graph: once a runtime's sampler reports a thread, kvtop no longer reads
+        the native stacks of its waits.
+        """
+        if self.clock is not Clock.CPU:
+            return self._wait_groups(self.grouping), {}
+        cpu = self.snapshot.cpu
+        native_groups: Groups = {}
+        if cpu.runtime.share and self.viewer.scope.all_frames:
+            native = self.snapshot.profile(Measure.NATIVE)
+            native_groups = grouped(self.state, native, self.grouping)
+        return grouped(self.state, cpu, self.grouping), native_groups
+
+    def _wait_groups(self, grouping: Split) -> Groups:
         measure = Measure.WAIT if self.clock is Clock.OFF_CPU else Measure.WALL
-        options = WaitOptions(self._includes_idle, native, self._shows_wakers)
+        options = WaitOptions(self._includes_idle, self._shows_wakers)
         window = self.snapshot.wait_scope.filter(None, self.viewer.label)
         profile = profile_of(self.state, window, measure, waits=options)
         if grouping is Split.THREAD:
             profile = with_pools_merged(profile)
         groups = grouped(self.state, profile, grouping)
         return {name: to_milliseconds(counts) for name, counts in groups.items()}
-
-    def _native_wait_groups(self, shown: Groups, grouping: Split) -> Groups:
-        if not len(self.state.runtimes):
-            return {}
-        shown_stacks = merge_counts(shown.values())
-        table = self.state.table
-        return {
-            name: {
-                stack: weight
-                for stack, weight in counts.items()
-                if stack not in shown_stacks and not table.has_managed_frames(stack)
-            }
-            for name, counts in self._wait_groups(grouping, native=True).items()
-        }
 
     @property
     def shown_scope(self) -> Scope:
@@ -307,7 +294,7 @@ class FlamegraphScreen(GraphScreen):
         """Return the main graph's weights by stack ID, ungrouped and including hidden frames."""
         if self.clock is Clock.CPU:
             return self.snapshot.cpu.counts
-        return self._wait_groups(Split.NONE, native=False).get("", {})
+        return self._wait_groups(Split.NONE).get("", {})
 
     # Text
 
@@ -384,7 +371,7 @@ class FlamegraphScreen(GraphScreen):
     @override
     def action_toggle_all_frames(self) -> None:
         super().action_toggle_all_frames()
-        if self.native.display and self.clock is Clock.CPU:
+        if self.native.display:
             # The table now lists the native graph's functions, so only that graph can share its
             # selection.
             self.set_focus(self.native)
