@@ -18,6 +18,10 @@ profiled command."""
 _DATA_LIMIT_AT_START, _ = resource.getrlimit(resource.RLIMIT_DATA)
 _DEFAULT_OPEN_FILES = 1024
 _MB = 1 << 20
+_MIN_THREAD_STACK_BYTES = 2 * _MB
+"""The size of a thread's stack if RLIMIT_STACK is unlimited (pthread_create(3))."""
+_BYTES_TO_START_THREAD = 2 * _MB
+"""The memory that a new thread may need besides its stack. Python allocates up to 1 MB at once."""
 _MORE_FILES = "Raise the limit with ulimit -n, or with sudo prlimit --pid $$ --nofile=65536."
 _MORE_THREADS = "End some processes, or raise ulimit -u or the cgroup's pids.max."
 _NO_FILES = f"the limit of open files has been reached. {_MORE_FILES}"
@@ -42,6 +46,30 @@ def raise_low_open_file_limit() -> None:
         from kvtop.util.process import raise_open_file_limit  # A usual start must not wait for it.
 
         raise_open_file_limit(_DEFAULT_OPEN_FILES)
+
+
+def guard_thread_starts() -> None:
+    """Under a ulimit on memory, make ``Thread.start`` raise an error if the thread would not fit.
+
+    If there is room for a thread's stack but not for its first frame, the thread dies at once, and
+    ``Thread.start`` waits for it forever.
+    """
+    if not memory_ulimits():
+        return
+    import mmap
+    import threading
+
+    stack_bytes = max(resource.getrlimit(resource.RLIMIT_STACK)[0], _MIN_THREAD_STACK_BYTES)
+    start = threading.Thread.start
+
+    def start_if_it_fits(thread: threading.Thread) -> None:
+        try:
+            mmap.mmap(-1, stack_bytes + _BYTES_TO_START_THREAD, mmap.MAP_PRIVATE).close()
+        except OSError:
+            raise MemoryError from None
+        start(thread)
+
+    threading.Thread.start = start_if_it_fits  # type: ignore[assignment]
 
 
 def require_working_directory() -> None:

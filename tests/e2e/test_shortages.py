@@ -48,6 +48,19 @@ async def probe():
 process_tree.probe = probe
 sys.exit(main())
 """
+HAS_ROOM_ONLY_FOR_A_THREADS_STACK = """
+import re, resource, sys, threading
+from kvtop.__main__ import main
+from kvtop.cli import main as cli
+
+def start_thread(*_):
+    used = int(re.search(r"VmData:\\s*(\\d+)", open("/proc/self/status").read())[1]) << 10
+    resource.setrlimit(resource.RLIMIT_DATA, (used + (8 << 20) + 4096,) * 2)
+    threading.Thread().start()
+
+cli._dispatch = start_thread
+sys.exit(main())
+"""
 
 
 @pytest.fixture
@@ -151,6 +164,14 @@ def test_a_shortage_before_the_command_starts_is_the_only_message() -> None:
     result = run_after("true", sys.executable, "-c", script, "--once", "--", "true")
 
     assert_refused(result, "ulimit -u")
+
+
+def test_a_thread_that_cannot_run_is_not_waited_for() -> None:
+    script = HAS_ROOM_ONLY_FOR_A_THREADS_STACK
+
+    result = run_after("ulimit -s 8192 -d 500000", sys.executable, "-c", script)
+
+    assert_refused(result, "ulimit -d allows")
 
 
 def explanation_under_limit(kind: int, function: Callable[[], object], user: int = 0) -> str:
