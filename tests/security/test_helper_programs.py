@@ -166,10 +166,15 @@ def work(sandbox: Sandbox) -> CodeAddress:
 
 
 @contextmanager
-def helper_of(reader: DwarfReader | None, work: CodeAddress) -> Iterator[psutil.Process]:
-    """Check that a reader finds the line of ``work``, and yield its idle helper."""
+def helper_of(
+    reader: DwarfReader | None, work: CodeAddress, others: frozenset[int] | None = None
+) -> Iterator[psutil.Process]:
+    """Check that a reader finds the line of ``work``, and yield its idle helper.
+
+    If the helper may have started already, ``others`` are the children from before that.
+    """
     assert reader is not None
-    others = running_children()
+    others = running_children() if others is None else others
     with closing(reader):
         reader.ask([work.address])
         reader.wait(60)
@@ -243,9 +248,10 @@ async def test_a_report_does_not_wait_for_a_stopped_dwarf_helper(
     monkeypatch.setattr(limit, 0.1)
     sources, output = SourceFrames(), CollectedEvents()
     function = Frame("work", "busy", FrameKind.NATIVE)
+    others = running_children()
     address = sources.locate(function, work)
     assert address is not None
-    with helper_of(address.reader, work) as helper:
+    with helper_of(address.reader, work, others) as helper:
         helper.suspend()
         (waiting,) = sources.frames(function, address)
 
