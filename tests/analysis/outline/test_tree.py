@@ -94,6 +94,21 @@ def test_middleware_that_hands_its_time_back_to_the_dispatcher_has_no_row() -> N
     assert (names(part), list(shown(part.children))) == (["dispatch"], [])
 
 
+def test_middleware_of_the_application_has_no_row() -> None:
+    dispatch, log_in = package("dispatch"), python("log_in")
+    wrapped = [dispatch, log_in, dispatch]
+    found = outline((45, [*wrapped, python("show")]), *spread(45, *wrapped), *spread(10))
+    assert "log_in" not in {name for part in walk(found.parts) for name in names(part)}
+    assert [names(part) for part in shown(found.parts)] == [["show"]]
+
+
+def test_middleware_of_the_application_keeps_its_row_if_it_works_itself() -> None:
+    dispatch, log_in = package("dispatch"), python("log_in")
+    handled = [dispatch, log_in, dispatch, python("show")]
+    found = outline((30, [dispatch, log_in]), (60, handled), *spread(10))
+    assert [names(part)[-1] for part in shown(found.parts)] == ["log_in"]
+
+
 def test_recursion_does_not_split_a_part() -> None:
     stacks = [(10, [MAIN, *[python("walk")] * depth]) for depth in range(1, 9)]
     [part] = outline(*stacks).parts
