@@ -348,3 +348,14 @@ async def test_phases_move_neither_the_window_nor_the_rows_once_they_have_repeat
 
     assert len(starts) == 1
     assert orders == {("parse", "render")}
+
+
+async def test_the_diagnosed_function_is_marked_in_perf_top_and_the_flamegraph() -> None:
+    async with replay_of(CASES["kvstorage"]) as replay:
+        replay.session.seek(replay.session.player.end - 2)
+        await replay.go_to(replay.session.now + 1)
+        frame, panes = replay.finding.function.frame, replay.dashboard
+        visible = replay.functions[: panes.perf_top.size.height - panes.perf_top.header_height]
+
+        assert frame.symbol in visible and "red: diagnosed" in widget_text(panes.perf_top)
+        assert panes.flamegraph.diagnosed == frame and "diagnosed" in widget_text(panes.flamegraph)

@@ -390,3 +390,17 @@ async def test_an_idle_program_keeps_its_row_of_cpu_time(tmp_path: Path) -> None
     run = Run(tmp_path, state=state)
     async with run.app.run_test(size=(80, 24)) as run.pilot:
         assert re.search(r"task-clock +0 ", await run.text())
+
+
+async def test_the_totals_of_proc_include_readings_that_are_no_longer_kept(tmp_path: Path) -> None:
+    state, thread = state_with_targets("a"), ThreadActivity(1, "a", 0.3, 0.01, 1)
+    cpu = {"user_seconds": 0.2, "system_seconds": 0.1}
+    for second in range(1, 2001):
+        count(state, "a", "task-clock", 300, second)
+        state.apply(process_activity(START + second, 1.0, "a", 1, threads=(thread,), **cpu))
+    assert len(state.activity.processes[1]) < 2000
+
+    lines = await rows(state, tmp_path)
+
+    assert lines[2:4] == ["user time 200 ms 400 s", "system time 100 ms 200 s"]
+    assert "run queue 10 ms 20.0 s" in lines

@@ -220,3 +220,10 @@ async def test_a_bar_is_divided_into_own_code_libraries_and_the_kernel(tmp_path:
         (2, "native"),
         (3, "kernel"),
     ]
+
+
+async def test_a_hot_function_gives_up_part_of_its_name_for_its_main_call(tmp_path: Path) -> None:
+    function = package("sql_operation_in_thread", "datasette/database.py")
+    scenario = cpu_bound().cpu_samples(100, function, "sqlite3_step libsqlite3.so.0")
+    async with shown(scenario, tmp_path, width=72) as pane:
+        assert re.search(r"sql_\w+…\w*thread → sqlite3_step +database.py", widget_text(pane))

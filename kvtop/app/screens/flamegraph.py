@@ -39,7 +39,7 @@ from kvtop.widgets.flamegraph.snapshot import FlameSnapshot
 from kvtop.widgets.flamegraph.widget import Flamegraph
 from kvtop.widgets.interfaces import RunViewer
 from kvtop.widgets.keys import Key
-from kvtop.widgets.samples import location
+from kvtop.widgets.samples import diagnosed_function, location
 
 
 class Clock(StrEnum):
@@ -248,6 +248,8 @@ class FlamegraphScreen(GraphScreen):
         self.flamegraph.unit = "samples" if self.clock is Clock.CPU else "ms"
         self.flamegraph.empty_message = self._empty_message()
         self.flamegraph.set_title(f"Flamegraph · {self.clock} · {self._mode_text()}")
+        if (diagnosis := self.viewer.session.recent_diagnosis(self.viewer.scope)) is not None:
+            self.flamegraph.diagnosed = diagnosed_function(diagnosis)
         self.show_groups(self.flamegraph, groups, self._caption())
         self.show_groups(self.native, native_groups, ["sampled separately from the frames above"])
 

@@ -29,13 +29,14 @@ class _Palette(Struct, frozen=True):
     dark: _Tone
 
 
+# The hues and the dark tones are those of the terminal's flamegraph.
 _PALETTES = {
-    Category.APPLICATION: _Palette((30, 46), light=_Tone(86, 66, 77), dark=_Tone(62, 25, 34)),
-    Category.LIBRARY: _Palette((172, 236), light=_Tone(64, 64, 85), dark=_Tone(46, 23, 40)),
-    Category.KERNEL: _Palette((268, 284), light=_Tone(60, 73, 83), dark=_Tone(40, 35, 45)),
-    Category.INTERPRETER: _Palette((146, 172), light=_Tone(26, 74, 82), dark=_Tone(20, 32, 39)),
-    Category.UNSYMBOLIZED: _Palette((220, 230), light=_Tone(8, 72, 79), dark=_Tone(7, 33, 39)),
-    Category.GROUP: _Palette((220, 220), light=_Tone(10, 84, 88), dark=_Tone(8, 24, 28)),
+    Category.APPLICATION: _Palette((30, 46), light=_Tone(86, 66, 77), dark=_Tone(78, 56, 68)),
+    Category.LIBRARY: _Palette((172, 236), light=_Tone(64, 64, 85), dark=_Tone(72, 62, 78)),
+    Category.KERNEL: _Palette((268, 284), light=_Tone(60, 73, 83), dark=_Tone(46, 62, 72)),
+    Category.INTERPRETER: _Palette((146, 172), light=_Tone(26, 74, 82), dark=_Tone(26, 58, 66)),
+    Category.UNSYMBOLIZED: _Palette((220, 230), light=_Tone(8, 72, 79), dark=_Tone(11, 57, 64)),
+    Category.GROUP: _Palette((220, 220), light=_Tone(10, 84, 88), dark=_Tone(19, 70, 74)),
 }
 
 

@@ -825,8 +825,9 @@
   function drawRectangle(parent, x, y, fullWidth) {
     const gap = fullWidth > 3 ? 0.8 : 0;
     const width = Math.max(fullWidth - gap, 0.3);
-    addElement(parent, "rect",
+    const rectangle = addElement(parent, "rect",
       { x: x.toFixed(2), y, width: width.toFixed(2), height: ROW_HEIGHT - 1, rx: width > 6 ? 2 : 0 });
+    if (!gap) rectangle.classList.add("thin"); // Towers of one or two samples must not catch the eye.
     return Math.floor((width - 6) / CHARACTER_WIDTH);
   }
 

@@ -38,6 +38,7 @@ _MIN_LABEL_LENGTH = 3
 _MIN_BOX_WIDTH = 0.5
 _BOX_GAP = 0.8
 _MIN_WIDTH_FOR_GAP = 3
+"""A narrower box is also faint, so that towers of one or two samples do not catch the eye."""
 _MIN_WIDTH_FOR_ROUND_CORNERS = 6
 
 
@@ -155,7 +156,8 @@ def _rectangle(x: float, y: int, width: float) -> str:
     gap = _BOX_GAP if width > _MIN_WIDTH_FOR_GAP else 0.0
     corners = ' rx="2"' if width > _MIN_WIDTH_FOR_ROUND_CORNERS else ""
     size = f'width="{width - gap:.2f}" height="{_ROW_HEIGHT - 1}"'
-    return f'<rect x="{x:.2f}" y="{y}" {size}{corners}/>'
+    faint = "" if gap else ' class="thin"'
+    return f'<rect x="{x:.2f}" y="{y}" {size}{corners}{faint}/>'
 
 
 def _columns_of_box(width: float) -> int:

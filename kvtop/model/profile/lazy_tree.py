@@ -12,7 +12,7 @@ from __future__ import annotations
 import sys
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator, Set
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from functools import cached_property
 from heapq import heappop, heappush
 from itertools import accumulate
@@ -29,6 +29,9 @@ from kvtop.model.profile.tree import (
     group_frame,
 )
 
+HiddenCallers = Mapping[int, Sequence[int]]
+"""For a frame ID, the IDs of the direct callers that were removed from its stacks, outermost first.
+"""
 _BYTES_PER_FRAME = array(FRAME_CODE).itemsize
 _ROOT_FRAME_ID = (1 << 8 * _BYTES_PER_FRAME) - 1
 """The root's frame ID, which is the largest possible ID. The IDs of group frames count down from
@@ -41,10 +44,20 @@ class LazyTree:
 
     Each named group gets a node below the root, in the order given. ``reverse`` puts the leaf
     functions first. The stacks must stay in the table for as long as the tree is used.
+
+    Siblings are in name order. A function with ``hidden_callers`` is ordered by their names, so
+    that hiding them does not move it to the other side of the graph.
     """
 
-    def __init__(self, groups: Groups, table: StackTable, reverse: bool = False) -> None:
+    def __init__(
+        self,
+        groups: Groups,
+        table: StackTable,
+        reverse: bool = False,
+        hidden_callers: HiddenCallers | None = None,
+    ) -> None:
         self._table = table
+        self._hidden_callers = hidden_callers or {}
         self._own_frames = {_ROOT_FRAME_ID: ROOT_FRAME}
         group_ids: dict[Frame, int] = {}
         paths: list[bytes] = []
@@ -114,7 +127,8 @@ class LazyTree:
     def _position(self, frame_id: int) -> tuple[object, ...]:
         if frame_id in self._own_frames:
             return 0, -frame_id
-        return 1, NAME_ORDER(self._table.frame(frame_id))
+        path = *self._hidden_callers.get(frame_id, ()), frame_id
+        return 1, *map(NAME_ORDER, map(self._table.frame, path))
 
     def _callees(self, node: int) -> dict[bytes, range]:
         """Map each packed callee frame of a node to the index range of its stacks.

@@ -417,6 +417,24 @@ class TraceReadings:
         self._most_complete.pop(view, None)
 
 
+class ActivityTotals(Struct):
+    """The sums of all readings of one process, including those that are no longer kept."""
+
+    user_seconds: float = 0.0
+    system_seconds: float = 0.0
+    run_queue_seconds: float = 0.0
+    disk_read_bytes: float = 0.0
+    disk_written_bytes: float = 0.0
+
+    def add(self, activity: ProcessActivity) -> None:
+        """Add the amounts of one reading."""
+        self.user_seconds += activity.cpu.user_seconds
+        self.system_seconds += activity.cpu.system_seconds
+        self.run_queue_seconds += sum(thread.run_queue_seconds for thread in activity.threads)
+        self.disk_read_bytes += activity.io.disk_read_bytes or 0
+        self.disk_written_bytes += activity.io.disk_written_bytes or 0
+
+
 class ActivityHistory:
     """The recent activity of the machine and of each process, one entry per poll, oldest first."""
 
@@ -424,6 +442,8 @@ class ActivityHistory:
         self._max_intervals = intervals
         self.machine: deque[MachineActivity] = deque(maxlen=intervals)
         self.processes: dict[int, deque[ProcessActivity]] = {}
+        self.totals = defaultdict[int, ActivityTotals](ActivityTotals)
+        """The totals of each process in ``processes``, by PID."""
         self.has_server = False
         """Whether any process has listened on a port."""
 
@@ -437,9 +457,10 @@ class ActivityHistory:
         if activity.pid not in self.processes:
             if len(self.processes) > _MAX_ACTIVE_PROCESSES:
                 stalest = min(self.processes, key=lambda pid: self.processes[pid][-1].time)
-                del self.processes[stalest]
+                del self.processes[stalest], self.totals[stalest]
             self.processes[activity.pid] = deque(maxlen=self._max_intervals)
         self.processes[activity.pid].append(activity)
+        self.totals[activity.pid].add(activity)
         if activity.inbound.polls:
             self.has_server = True
 

@@ -11,6 +11,7 @@ from kvtop.util.formatting import plural
 from kvtop.widgets.flamegraph.live import LiveFlamegraph
 from kvtop.widgets.samples import has_too_few_samples, hidden_frames_label, own_time_text
 from kvtop.widgets.toolkit.border import Label, key_label, text_label
+from kvtop.widgets.toolkit.line import Span
 from kvtop.widgets.tracks import is_live
 
 _LABEL_MARGIN_CELLS = 4
@@ -20,6 +21,7 @@ _LEGEND = (
     *(("  █", "native"), (" libraries", "dim")),
     *(("  █", "kernel"), (" kernel", "dim")),
 )
+_LEGEND_OF_DIAGNOSED = ("  █", "bad"), (" diagnosed", "dim")
 _REST_OF_LEGEND = (("  █ no symbols  highlighted: heaviest stack", "dim"),)
 
 
@@ -33,7 +35,11 @@ class FlamegraphPane(LiveFlamegraph):
         has_room = self.size.width >= _MIN_WIDTH_FOR_LEGEND
         if self.footer_height or self.palette.mono or not has_room:
             return title
-        rest = _REST_OF_LEGEND if self.size.width >= _MIN_WIDTH_FOR_WHOLE_LEGEND else ()
+        rest: Sequence[Span] = ()
+        if self.diagnosed is not None and self.diagnosed in self.state.tree.frame_ids:
+            rest = _LEGEND_OF_DIAGNOSED
+        elif self.size.width >= _MIN_WIDTH_FOR_WHOLE_LEGEND:
+            rest = _REST_OF_LEGEND
         return title._replace(spans=(*title.spans, *_LEGEND, *rest))
 
     @override

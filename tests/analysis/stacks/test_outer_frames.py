@@ -212,3 +212,15 @@ def test_a_snapshot_hides_middleware_that_pushes_the_view_off_the_screen(
     [inner] = without_boilerplate(table, {"": counts})[""]
 
     assert len(table.frames(inner)) == rows
+
+
+def test_main_gets_no_row_below_the_box_of_its_group() -> None:
+    table = StackTable()
+    counts = {stack(table, "main"): 20, stack(table, "main", "put"): 80}
+
+    inner = OuterFunctions(table, rows=8).hide_in({"clients": counts})["clients"]
+
+    assert {symbols_of(table, each)[0]: weight for each, weight in inner.items()} == {
+        "[hidden frames]": 20,
+        "put": 80,
+    }

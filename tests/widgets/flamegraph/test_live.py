@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
+import pytest
 from textual.pilot import Pilot
 
 from kvtop.model.events import SampleBatch, StackSample
@@ -19,7 +20,7 @@ from tests.app.run import Run
 from tests.factories.run import START, make_state
 from tests.factories.stacks import stack
 from tests.widgets.app import WidgetApp
-from tests.widgets.render import widget_text
+from tests.widgets.render import position_of, widget_text
 
 TRUNK = [f"trunk{depth}" for depth in range(8)]
 
@@ -190,3 +191,12 @@ async def test_highlighting_a_function_without_a_box_ends_the_last_highlight(
             graph.highlight(state.table.frame(state.table.frame_id(name, "/bin/x")))
 
         assert graph.selected_function is None
+
+
+@pytest.mark.parametrize("height", [4, 30])
+async def test_towers_keep_their_sides_when_callers_are_hidden(tmp_path: Path, height: int) -> None:
+    state = make_state(has_cluster=False)
+    add_samples(state, START, {"accept wrap serve render": 100, "pool query": 100})
+
+    async with shown(Run(tmp_path, state=state), height) as (graph, _):
+        assert position_of(graph.app, "render")[0] < position_of(graph.app, "query")[0]

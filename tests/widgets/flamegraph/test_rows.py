@@ -52,13 +52,8 @@ def test_a_name_beside_a_box_never_covers_the_next_box() -> None:
     assert row((0, 3), (8, 12)).text == "  ▊        ▊"
 
 
-def test_a_name_stands_to_the_left_if_only_that_side_has_room() -> None:
-    assert row((9, 12)).text == "   name0→  ▊"
-
-
-def test_two_names_in_one_gap_stay_apart() -> None:
-    assert row((0, 2), (16, 18), width=18).text == " ▊←name0  name1→ ▊"
-    assert row((0, 2), (12, 14), width=14).text == " ▊←name0     ▊"
+def test_a_name_never_stands_to_the_left_of_its_box() -> None:
+    assert row((9, 12)).text.strip() == "▊"
 
 
 def test_a_name_stays_within_the_graph_of_its_process() -> None:
