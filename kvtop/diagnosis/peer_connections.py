@@ -54,7 +54,7 @@ class _DialingMember(Measured):
 
 def _refusal_headline(address: _RefusingAddress) -> str:
     callers = listing(address.refusal.callers[:_MAX_NAMED])
-    return f"{address.label} refuses the connections of {callers}: a member may be down"
+    return f"{address.label} refuses the connections of {callers}"
 
 
 def _dialing_headline(member: _DialingMember) -> str:

@@ -50,7 +50,7 @@ def refusing(count_at: Callable[[int], int | None]) -> Scenario:
 def test_an_address_that_keeps_refusing_is_named() -> None:
     headline = refusing(lambda second: 5).headline
 
-    assert headline == "h:7002 refuses the connections of shop: a member may be down"
+    assert headline == "h:7002 refuses the connections of shop"
 
 
 @pytest.mark.parametrize(

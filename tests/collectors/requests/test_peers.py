@@ -261,13 +261,11 @@ def test_a_slow_heartbeat_is_recognized_within_ten_seconds() -> None:
     assert peers.are_called_by_timer
 
 
-@pytest.mark.parametrize("has_dead_peer", [True, False])
-def test_prompt_calls_to_one_peer_are_replication_only_beside_a_dead_peer(
-    has_dead_peer: bool,
-) -> None:
-    """Otherwise the process may be a follower that forwards its requests to the leader."""
+@pytest.mark.parametrize("is_refused", [True, False])
+def test_prompt_calls_to_one_peer_are_not_taken_for_replication(is_refused: bool) -> None:
+    """The process may be a follower that forwards requests, and any service may refuse it."""
     calls = PeerCalls(1, ("a",), 100, Misses(0, 0.0), without_prompt_call=Misses(0, 30.0))
-    refusals = (RefusedConnections(1, "n1", "b", 100),) if has_dead_peer else ()
+    refusals = (RefusedConnections(1, "n1", "b", 100),) if is_refused else ()
     interval = ServedRequests(5.0, 1.0, 1.0, peer_calls=(calls,), refusals=refusals)
 
-    assert bool(awaited_peers([interval], 5.0)) is has_dead_peer
+    assert not awaited_peers([interval], 5.0)
