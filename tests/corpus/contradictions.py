@@ -46,7 +46,8 @@ def unbalanced_rows(rows: Sequence[tuple[int, float, str]]) -> Iterator[str]:
                 break
             if later_depth == depth + 1:
                 children.append(later_amount)
-        if children and abs(sum(children) - amount) > ROUNDING * amount:
+        is_divided = any(child is not None for child in children)  # None is an unknown amount.
+        if is_divided and abs(sum(children) - amount) > ROUNDING * amount:
             yield f"{text}: {amount} is not the sum of {children}"
 
 

@@ -68,6 +68,8 @@ class TimedPart(Struct, frozen=True):
     part: Part
     times: Times
     children: tuple[TimedPart, ...] = ()
+    is_slowest_known: bool = True
+    """False if the slowest requests lack the samples to give this node a time. It is 0 then."""
 
 
 def route_outline(table: StackTable, route: SlowRoute, tasks: TaskWaits | None = None) -> Outline:
@@ -142,26 +144,27 @@ def outline_of_row(table: StackTable, row: Row, min_times: Times) -> TimedPart:
     """
     category = TimeCategory(_state_of(row), row)
     if (samples := row.cpu_samples) is not None:
-        whole = _timed_tree(
-            table, category, _times_by_stack(row.times, samples.mean, samples.slowest), min_times
-        )
+        whole = _timed_tree(table, category, row.times, samples.mean, samples.slowest, min_times)
         return _well_sampled(whole, row.times, samples.mean)
     places = {} if _has_irrelevant_stacks(row) else row.places
-    whole = _timed_tree(table, category, _times_by_stack(row.times, places, places), min_times)
+
+    def tree_of(category: TimeCategory, times: Times, places: Mapping[int, int]) -> TimedPart:
+        # These places were sampled in the slowest requests only if the time stands out there.
+        slowest = places if times.is_of_tail else {}
+        return _timed_tree(table, category, times, places, slowest, min_times)
+
+    whole = tree_of(category, row.times, places)
     if not _shows_reasons(row) and row.phase is not Phase.SENDING:
         return whole
     if has_several_callers(table, row):
         return whole
-    inside = []
-    for reason in (
-        reason for reason in row.reasons if any(reason.times) and row.has_part_for(reason)
-    ):
-        times = _times_by_stack(reason.times, _places_of(reason), _places_of(reason))
-        inside.append(
-            _timed_tree(
-                table, TimeCategory(reason.state, ReasonOfRow(row, reason)), times, min_times
-            )
+    inside = (
+        tree_of(
+            TimeCategory(reason.state, ReasonOfRow(row, reason)), reason.times, _places_of(reason)
         )
+        for reason in row.reasons
+        if any(reason.times) and row.has_part_for(reason)
+    )
     return replace(whole, children=tuple(inside))
 
 
@@ -169,25 +172,35 @@ def _times_by_stack(
     times: Times, mean: Mapping[int, int], slowest: Mapping[int, int]
 ) -> _TimesByStack:
     mean_total, slowest_total = sum(mean.values()), sum(slowest.values())
-    if not mean_total or not slowest_total:
+    if not mean_total:
         return {None: times}
     return {
         stack: Times(
             times.mean * count / mean_total,
-            times.slowest * slowest.get(stack, 0) / slowest_total,
+            times.slowest * slowest.get(stack, 0) / (slowest_total or 1),
         )
         for stack, count in mean.items()
     }
 
 
 def _timed_tree(
-    table: StackTable, category: TimeCategory, by_stack: _TimesByStack, min_times: Times
+    table: StackTable,
+    category: TimeCategory,
+    times: Times,
+    mean: Mapping[int, int],
+    slowest: Mapping[int, int],
+    min_times: Times,
 ) -> TimedPart:
+    """Divide ``times`` by the stacks of all requests (``mean``) and of the slowest ones."""
+    by_stack = _times_by_stack(times, mean, slowest)
 
     def timed_children(part: Part) -> tuple[TimedPart, ...]:
         return tuple(
             TimedPart(
-                child, sum_of(by_stack[stack] for stack in child.stacks), timed_children(child)
+                child,
+                sum_of(by_stack[stack] for stack in child.stacks),
+                timed_children(child),
+                is_slowest_known=bool(slowest),
             )
             for child in shown(part.children)
             if child.stacks
@@ -196,10 +209,10 @@ def _timed_tree(
     # A stack's weight is its time as a multiple of `min_times`, in the mean or in the slowest
     # requests, whichever multiple is larger. The threshold for a node is therefore 1.
     portions = (
-        Portion(times.share_of(min_times), stack, category) for stack, times in by_stack.items()
+        Portion(part.share_of(min_times), stack, category) for stack, part in by_stack.items()
     )
     whole = replace(as_one_part(table, portions, min_weight=1.0), category=category)
-    return TimedPart(whole, sum_of(by_stack.values()), timed_children(whole))
+    return TimedPart(whole, times, timed_children(whole))
 
 
 def _well_sampled(timed: TimedPart, row_times: Times, samples: Mapping[int, int]) -> TimedPart:

@@ -256,8 +256,9 @@ def _table_line(line: TableLine) -> dict[str, Any]:
     }
 
 
-def _times(line: TableLine) -> dict[str, float]:
-    return {"mean": line.times.mean, "slowest": line.times.slowest}
+def _times(line: TableLine) -> dict[str, float | None]:
+    mean, slowest = line.known_times
+    return {"mean": mean, "slowest": slowest}
 
 
 def _profile(profile: ProfileSummary, is_full: bool) -> dict[str, Any]:

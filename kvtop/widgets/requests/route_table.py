@@ -138,7 +138,7 @@ class RouteTablePane(LiveTable[_Line]):
         assert self._shown is not None
         total, line = self._shown.total, item.line
         style = "bold" if line is total else "dim" if line.phase is None else ""
-        mean, slowest = (Cell(duration_text(seconds), style) for seconds in line.times)
+        mean, slowest = (Cell(duration_text(seconds), style) for seconds in line.known_times)
         title = Cell(self._titles.get(line.key, line.texts)[0], style)
         row = {"mean": mean, "slowest": slowest, "title": title}
         if line is not total and not item.branch and total.times.mean:

@@ -70,6 +70,18 @@ def test_a_call_without_samples_gets_the_line_of_its_threads_waits_only_if_it_is
     assert place(row.function) == expected
 
 
+def test_functions_get_no_time_in_slowest_requests_that_lack_samples() -> None:
+    scenario = serve(Scenario(), InState(KernelState.RUNNING, 0.4), slow_in=range(2, 12))
+    scenario = serve(scenario, InState(KernelState.RUNNING, 0.6), slow_in=[1])
+    for name in "render", "parse":
+        scenario.cpu_samples(5 * scenario.seconds, app(name))
+
+    line = shown_row(scenario.state, named_table(scenario)).with_rests()
+
+    assert line.known_times[1] == pytest.approx(0.6, rel=0.1)
+    assert [part.known_times[1] for part in line.parts] == [None, None]
+
+
 def test_the_handler_is_where_the_framework_enters_the_application() -> None:
     handler = named_table(with_two_calls()).handler
 

@@ -136,6 +136,17 @@ def test_a_function_that_matters_only_to_the_slowest_requests_has_a_part() -> No
     assert cells(row)[-1] == ("2 ms", "80 ms", "└ parse (a.py:2)")
 
 
+@pytest.mark.parametrize(("slowest", "expected"), [(0.1, "–"), (1.0, "600 ms")])
+def test_a_wait_is_divided_in_the_slowest_requests_only_if_it_was_sampled_there(
+    slowest: float, expected: str
+) -> None:
+    times, places = Times(0.1, slowest), stacks({RENDER: 60, PARSE: 40})
+    reasons = (Reason(ThreadState.SLEEP, "shop", times),)
+    row = Row(Phase.WORKING, times, state=ThreadState.SLEEP, reasons=reasons, places=places)
+
+    assert cells(row)[1] == ("60 ms", expected, "├ render (a.py:1)")
+
+
 @pytest.mark.parametrize(("samples", "stays"), [(70, True), (30, False)])
 def test_a_live_part_is_dropped_only_if_clearly_small(samples: int, stays: bool) -> None:
     previous = shown_table(table(computing({RENDER: 800, PARSE: 200})))
