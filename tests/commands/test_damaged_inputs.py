@@ -27,6 +27,13 @@ def test_a_gate_needs_the_whole_recording_of_a_command(capsys):
     assert "cut.kvtop is incomplete" in capsys.readouterr().err
 
 
+def test_a_part_of_a_command_is_not_compared_with_a_whole_run(capsys):
+    Path("cut.kvtop").write_bytes(WHOLE.read_bytes()[:-20])
+
+    assert main(["diff", str(WHOLE), "cut.kvtop"]) == 0
+    assert capsys.readouterr().out.startswith("Unclear: cut.kvtop is incomplete")
+
+
 def test_a_limit_that_no_share_can_reach_is_refused(capsys):
     assert main(["diff", str(WHOLE), str(WHOLE), "--fail-on", "self:main>200pp"]) == 2
     assert "could never fail" in capsys.readouterr().err

@@ -25,3 +25,14 @@ def test_the_report_the_page_and_the_flamegraph_have_one_duration(name, capsys):
 
     others = [report["profile"]["seconds"], page.recorded.seconds, page.profile.duration]
     assert others == pytest.approx(3 * [report["run"]["seconds"]], abs=0.001)
+
+
+def test_a_comparison_gives_a_server_the_duration_of_its_report(capsys):
+    path = str(RECORDINGS / "pypiserver-scan.kvtop")
+
+    main([path, "--once", "--json"])
+    report = json.loads(capsys.readouterr().out)
+    main(["diff", path, path, "--format", "json"])
+    [run] = json.loads(capsys.readouterr().out)["before"]
+
+    assert run["seconds"] == pytest.approx(report["run"]["seconds"], abs=0.001)

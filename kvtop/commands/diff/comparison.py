@@ -21,7 +21,7 @@ from kvtop.commands.diff.functions import (
 )
 from kvtop.commands.diff.gate import Gate, Verdict
 from kvtop.commands.diff.judge import Judge, changes_of_work, is_explained_by_host
-from kvtop.commands.diff.load import load_change
+from kvtop.commands.diff.load import LoadChange, load_change
 from kvtop.commands.diff.metrics import Judgment, MetricChange, metric_changes
 from kvtop.commands.diff.model import FAILED, Pair
 from kvtop.commands.diff.route_metrics import RouteMetrics, route_metrics
@@ -52,6 +52,8 @@ class Comparison(Struct, frozen=True):
     """The sampling noise of a typical function, used to color the flamegraph."""
     run_time: RunTimeChange | None
     """The change in run time, or None unless whole runs are compared."""
+    load: LoadChange | None
+    """How a service's clients differed, or None unless all runs have a throughput and a latency."""
     conclusion: Conclusion
     metrics: tuple[MetricChange, ...]
     functions: tuple[FunctionChange, ...]
@@ -127,6 +129,7 @@ def compare(
         total_rates=(normalizer.before.rate, normalizer.after.rate),
         noise=Noise(normalizer.samples_per_weight if functions else 0.0, confidence),
         run_time=run_time,
+        load=load,
         conclusion=conclusion,
         metrics=tuple(metrics),
         functions=tuple(functions),

@@ -73,6 +73,8 @@ def conclude(
     ``is_culprit_listed`` says whether the report shows ``culprit``, in its function table or under
     a failed ``--fail-on`` condition.
     """
+    if normalizer.pair.has_incomplete_command:
+        return Conclusion(Judgment.UNCLEAR, [])
     if failure := next((row for row in metrics if row.is_major_failure), None):
         return _conclude_from_failure(failure, metrics)
 

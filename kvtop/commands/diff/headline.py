@@ -12,8 +12,9 @@ from kvtop.commands.diff.conclusion import MAJOR_SHARE, MINOR_SHARE
 from kvtop.commands.diff.culprit import Culprit
 from kvtop.commands.diff.functions import Basis, FunctionChange
 from kvtop.commands.diff.gate import MAX_UNSYMBOLIZED_SHARE
+from kvtop.commands.diff.load import LoadChange
 from kvtop.commands.diff.metrics import MAJOR_FAILURE, Judgment, MetricChange, Role
-from kvtop.commands.diff.model import MICROSECONDS_PER_SECOND, RUN_TIME, Pair, Run
+from kvtop.commands.diff.model import MICROSECONDS_PER_SECOND, RUN_TIME, Pair, RouteCost, Run
 from kvtop.commands.diff.routes import RouteChange
 from kvtop.commands.diff.run_time import Seconds
 from kvtop.diagnosis.model import OutlineRow
@@ -24,7 +25,7 @@ from kvtop.model.profile.code_origin import is_package_code
 from kvtop.model.profile.request_labels import shorten_request
 from kvtop.model.profile.units import NANOSECONDS_PER_UNIT, SAMPLES_UNIT
 from kvtop.report.tables.route_table import calls_text
-from kvtop.util.formatting import duration_text, listing
+from kvtop.util.formatting import duration_text, listing, rounded_number
 from kvtop.util.sanitize import safe_text
 
 _MAX_ROUTE_LENGTH = 64
@@ -34,8 +35,14 @@ _MAX_ROW_LENGTH = 80
 def headline(comparison: Comparison) -> str:
     """Return what changed, as a sentence without a final period."""
     pair, cause = comparison.pair, _cause(comparison)
+    if pair.has_incomplete_command:
+        return f"Unclear: {pair.incompleteness}, so it lacks a part of the run; record it again"
+    result, *causes = _result_and_cause(comparison, cause)
     clauses = [
-        *_result_and_cause(comparison, cause),
+        result,
+        "the runs seem to be of different programs" if pair.shares_no_code else "",
+        pair.incompleteness,
+        *causes,
         exit_status_change(pair),
         *_caveats(comparison),
     ]
@@ -44,7 +51,7 @@ def headline(comparison: Comparison) -> str:
 
 def _result_and_cause(comparison: Comparison, cause: str) -> list[str]:
     pair, conclusion = comparison.pair, comparison.conclusion
-    settings = optional(" with ", _settings_text(pair))
+    settings = optional(" with ", _settings_text(pair) or _concurrency_text(comparison.load))
     result = f"{conclusion.judgment.capitalize()}{settings}"
     obstacle = "" if cause else _obstacle(pair)
     if conclusion.rows:
@@ -69,6 +76,13 @@ def _settings_text(pair: Pair) -> str:
     """Describe the changed settings, such as ``--nodes 5 instead of 3``."""
     changes = pair.changed_settings.items()
     return safe_text(", ".join(f"{flag} {new} instead of {old}" for flag, (old, new) in changes))
+
+
+def _concurrency_text(load: LoadChange | None) -> str:
+    if load is None or not load.has_other_concurrency:
+        return ""
+    old, new = (rounded_number(side.concurrency) for side in (load.before, load.after))
+    return f"{new} concurrent requests instead of {old}"
 
 
 def _facts(comparison: Comparison) -> str:
@@ -203,10 +217,19 @@ def _route_sentence(route: RouteChange) -> str:
     function = route.row.function
     place = ""
     if function is not None and function_name(function) not in route.row.title:
-        place = f", {'from' if route.row.larger.calls else 'in'} {function_location(function)}"
+        link = "from" if route.row.larger.calls else "in"
+        part = _part_of_row(route.row.larger, function)
+        place = f", {part}{link} {function_location(function)}"
     elif function is not None and function.file:
         place = function_location(function).removeprefix(function_name(function))
     return route_headline(route) + safe_text(place)
+
+
+def _part_of_row(cost: RouteCost, function: AppFunction) -> str:
+    """Return "with 17 ms of the 20 ms " if other functions wait in the same row too, or else ""."""
+    seconds = cost.seconds_in(function.symbol)
+    own, whole = duration_text(seconds), duration_text(cost.seconds)
+    return f"with {own} of the {whole} " if seconds and own != whole else ""
 
 
 def _describe_function(comparison: Comparison, culprit: Culprit) -> str:

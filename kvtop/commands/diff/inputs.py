@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from kvtop.analysis.functions.stacks import functions_in
 from kvtop.analysis.functions.tables import shown_stacks
+from kvtop.analysis.outline.call_paths import is_application
 from kvtop.analysis.requests.routes import measure_traffic
 from kvtop.cli.loader import is_recording_input, load_profile
 from kvtop.commands.diff.bounds import possible_excess
@@ -48,7 +49,12 @@ from kvtop.diagnosis.model import Severity
 from kvtop.formats.model import ReadOptions, RecordedProfile
 from kvtop.formats.url import is_clickhouse_url
 from kvtop.model.events import MarkerKind, SampleBatch, StackSample
-from kvtop.model.profile.code_origin import is_compiled_python, is_package_code
+from kvtop.model.profile.code_origin import (
+    CodeOrigin,
+    code_origin,
+    is_compiled_python,
+    is_package_code,
+)
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.hotspots import busiest_lines
 from kvtop.model.profile.matching import match_stacks, move_stacks
@@ -87,6 +93,7 @@ def open_pair(
         elif run.timing is not None:
             run.timing.waits = {}
     _convert_to_common_unit(runs, needs_time=any(map(_has_mixed_rates, (before, after))))
+    shares_no_code = share_no_code(table, before, after)
 
     # Lines move between versions, so functions are matched without them.
     matched = match_stacks(table, _stacks(before), _stacks(after))
@@ -98,6 +105,7 @@ def open_pair(
     _remap(runs, table, matched)
     whole_stacks = total_counts(before), total_counts(after)
     pair = Pair(before, after, table, hottest_lines, per_run=per_run, whole_stacks=whole_stacks)
+    pair = replace(pair, shares_no_code=shares_no_code)
     if selection.everything:
         return replace(pair, everything=True)
 
@@ -112,13 +120,23 @@ def open_pair(
 
 def require_whole_runs(pair: Pair) -> None:
     """Raise UsageError if commands are compared, and one of them has lost part of its samples."""
-    if all(run.exit_status is None and run.timing is None for run in pair.runs):
-        return  # A server's rates and latencies are right for the time that is left.
-    for run in pair.runs:
-        if run.is_cut_off:
-            raise UsageError(
-                f"cannot evaluate --fail-on: {safe_text(run.name)} is incomplete; record it again."
-            )
+    if pair.has_incomplete_command:
+        raise UsageError(f"cannot evaluate --fail-on: {pair.incompleteness}; record it again.")
+
+
+def share_no_code(table: StackTable, before: Sequence[Run], after: Sequence[Run]) -> bool:
+    """Return whether both sides ran a program's own functions, but apparently not the same ones.
+
+    They must have no file in common. A few names, such as ``render``, may coincide.
+    """
+    files, names = [], []
+    for side in before, after:
+        frames = map(table.frame, _frames(table, total_counts(side)))
+        own = list(filter(is_application, frames))
+        files.append({Path(frame.file or frame.object).name for frame in own})
+        names.append({each.symbol for each in own if code_origin(each) is CodeOrigin.APPLICATION})
+    is_mostly_new = len(names[0] & names[1]) < min(map(len, names)) / 2
+    return is_mostly_new and files[0].isdisjoint(files[1])
 
 
 def _detailed_stack(table: StackTable, stack: int, attributed: int) -> int:

@@ -9,6 +9,11 @@ is the number of requests in progress, which such clients keep constant:
 
 Any other change of the throughput is a change of the load. It is neither better nor worse, and it
 moves the latency and the cost of a request too. So does another mix of routes.
+
+More such clients cannot raise the throughput of a saturated server. They only lengthen its queue:
+
+    before    100 req/s x 20 ms = 2 requests     10 ms of work, 10 ms queued
+    after     100 req/s x 80 ms = 8 requests     10 ms of work, 70 ms queued
 """
 
 from __future__ import annotations
@@ -65,6 +70,21 @@ class LoadChange(Struct, frozen=True):
     """Whether the throughput differs by more than noise, for whatever reason."""
 
     @property
+    def has_other_concurrency(self) -> bool:
+        """Whether more requests are in progress on one side, where they only queue for longer."""
+        light, heavy = sorted((self.before, self.after), key=lambda side: side.concurrency)
+        if light.concurrency < _MIN_WAITING_CLIENTS or self._is_offered_alike:
+            return False
+        if heavy.concurrency <= _MAX_RATIO_OF_CONCURRENCY * light.concurrency:
+            return False
+        # At a fixed rate, a little more work lengthens a queue too, but it takes more of the CPUs.
+        cpu_seconds = heavy.cpu_seconds * min(1.0, heavy.rate / light.rate)
+        if cpu_seconds > MIN_NOTABLE_RATIO * light.cpu_seconds or self.is_closed_loop:
+            return False
+        sides = self.pair.sides if heavy is self.after else self.pair.sides[::-1]
+        return not _is_much_more(heavy.cpu_seconds, light.cpu_seconds) and _only_queue(*sides)
+
+    @property
     def is_closed_loop(self) -> bool:
         """Whether the same number of clients was waiting for the server on both sides."""
         slow, fast = sorted((self.before, self.after))
@@ -89,7 +109,7 @@ class LoadChange(Struct, frozen=True):
         """
         metric, before, after = row.metric, row.change.before.value, row.change.after.value
         if metric.role is Role.THROUGHPUT:
-            is_judged = self.is_closed_loop and not self.pair.has_other_exit_status
+            is_judged = self.is_closed_loop and self.pair.can_be_ranked
             return replace(row, metric=replace(metric, better="higher")) if is_judged else row
         if metric.name in LATENCIES:
             is_confirmed = any(route.is_worse == row.is_worse for route in routes)
@@ -111,13 +131,16 @@ class LoadChange(Struct, frozen=True):
         return not route.of_calls and self._could_move_latency(*route.mean_seconds)
 
     @property
+    def _is_offered_alike(self) -> bool:
+        return all(run.offered_loads for run in self.pair.runs) and not self.pair.has_other_load
+
+    @property
     def _is_other_load(self) -> bool:
-        is_offered_alike = all(run.offered_loads for run in self.pair.runs)
-        if is_offered_alike and not self.pair.has_other_load:
-            return False
-        return self.has_other_rate and not self.is_closed_loop
+        return self.has_other_rate and not (self._is_offered_alike or self.is_closed_loop)
 
     def _could_move_latency(self, before: float, after: float) -> bool:
+        if self.has_other_concurrency:
+            return True
         if not self._is_other_load:
             return False
         light, heavy = sorted((self.before, self.after))
@@ -180,6 +203,27 @@ def _served(side: Sequence[Run]) -> Served:
         fmean(map(_latency, blocks), requests),
         sum(block.totals.get(CPU, 0.0) for block in blocks) / sum(requests),
     )
+
+
+def _only_queue(light: Sequence[Run], heavy: Sequence[Run]) -> bool:
+    """Return whether most of what ``heavy`` adds is queueing, and no route works much longer."""
+    added_queueing = added_work = 0.0
+    for name, route in heavy[0].routes.items():
+        if not all(name in run.routes for run in (*light, *heavy)):
+            return False
+        old, new = (_route_seconds(side, name, is_queueing=False) for side in (light, heavy))
+        if new > MAX_DRIFT * old and new - old >= MIN_CHANGE_OF_SECONDS:
+            return False
+        added_work += route.whole.requests * (new - old)
+        old, new = (_route_seconds(side, name, is_queueing=True) for side in (light, heavy))
+        added_queueing += route.whole.requests * (new - old)
+    return added_queueing > max(added_work, 0.0)
+
+
+def _route_seconds(side: Sequence[Run], name: str, is_queueing: bool) -> float:
+    """Return the mean seconds for which a request of a route queues, or does anything else."""
+    costs = (cost for run in side for cost in run.routes[name].whole.costs.values())
+    return sum(cost.seconds for cost in costs if cost.is_queueing is is_queueing) / len(side)
 
 
 def _latency(block: Block) -> float:

@@ -267,7 +267,7 @@ def _adapted(metric: Metric, pair: Pair) -> Metric:
 
 
 def _has_direction(metric: Metric, pair: Pair) -> bool:
-    if pair.has_other_exit_status:  # A run that failed may have done less.
+    if not pair.can_be_ranked:
         return False
     if metric.role is Role.THROUGHPUT:  # For other clients, `LoadChange` decides.
         return not pair.has_other_load and all(run.offered_loads for run in pair.runs)

@@ -193,6 +193,12 @@ class RouteCost(Struct, frozen=True):
     waiters: Sequence[tuple[AppFunction, float]] = ()
     """The functions that wait in this row, each with its share (0..1) of the row's time."""
 
+    @property
+    def is_queueing(self) -> bool:
+        """Whether the requests wait for a thread, a lock or a CPU that other requests may have."""
+        is_queued = self.phase.is_for_others or self.phase is Phase.AWAITING_THREAD
+        return is_queued or self.state in (ThreadState.RUNNABLE, ThreadState.GIL)
+
     def seconds_in(self, symbol: str) -> float:
         """Return the seconds per request that one of `waiters` has."""
         return self.seconds * sum(share for one, share in self.waiters if one.symbol == symbol)
@@ -365,6 +371,8 @@ class Pair(Struct, frozen=True):
     standard library."""
     whole_stacks: Sequence[Mapping[int, int]] = ()
     """The stack counts of both sides with all of their frames, for the flamegraph."""
+    shares_no_code: bool = False
+    """Whether the two sides have no file of the program and few of its functions in common."""
 
     @property
     def sides(self) -> tuple[Sequence[Run], Sequence[Run]]:
@@ -412,6 +420,27 @@ class Pair(Struct, frozen=True):
         return len({run.exit_status for run in self.runs} - {None}) > 1
 
     @property
+    def has_other_service(self) -> bool:
+        """Whether the sides are servers with neither code nor routes in common."""
+        return self.shares_no_code and self.counts_requests and not self.common_routes
+
+    @property
+    def incompleteness(self) -> str:
+        """Which recording has lost its end; '' if none has."""
+        names = (safe_text(run.name) for run in self.runs if run.is_cut_off)
+        return next((f"{name} is incomplete" for name in names), "")
+
+    @property
+    def has_incomplete_command(self) -> bool:
+        """Whether commands are compared, and the recording of one has lost its end.
+
+        A server's rates and latencies are right for the time that is left, but the start of a
+        command says nothing about its whole run.
+        """
+        is_command = any(run.exit_status is not None or run.timing for run in self.runs)
+        return is_command and bool(self.incompleteness)
+
+    @property
     def has_other_load(self) -> bool:
         """Whether the load offered by kvtop's stress clients differs between runs."""
         return len({run.offered_loads for run in self.runs}) > 1
@@ -432,9 +461,16 @@ class Pair(Struct, frozen=True):
         return changes
 
     @property
+    def can_be_ranked(self) -> bool:
+        """Whether a side can be called better. A run that failed or is cut off has done less."""
+        return not (
+            self.has_other_exit_status or self.has_incomplete_command or self.has_other_service
+        )
+
+    @property
     def has_other_task(self) -> bool:
-        """Whether the runs differ in cluster settings, offered load or exit status."""
-        return bool(self.changed_settings) or self.has_other_load or self.has_other_exit_status
+        """Whether the runs differ in cluster settings or offered load, or cannot be ranked."""
+        return bool(self.changed_settings) or self.has_other_load or not self.can_be_ranked
 
     @property
     def has_comparable_work(self) -> bool:

@@ -136,9 +136,11 @@ class BlockReader:
     def whole(self, start: float, end: float) -> Block:
         """Return one `Block` for the whole run, which lasts from ``start`` to ``end``.
 
-        Totals, such as CPU time, are extrapolated over periods with no readings.
+        Its length and its rates are those that a report gives. Totals, such as CPU time, are the
+        rates times that length.
         """
-        block = Block(end - start, self._stacks(start, end))
+        first, last = self._state.run_span(start, end)
+        block = Block(last - first or end - start, self._stacks(start, end))
         rates = {
             name: combined_rate(self._state, counters, start, end)
             for name, counters in self._counters.items()

@@ -6,9 +6,11 @@ from collections.abc import Mapping, Sequence
 
 from msgspec import Struct, field
 
+from kvtop.analysis.requests.stages import Phase
 from kvtop.commands.diff.comparison import Comparison, compare
 from kvtop.commands.diff.fail_on import parse_condition
 from kvtop.commands.diff.host_load import HostLoad
+from kvtop.commands.diff.inputs import share_no_code
 from kvtop.commands.diff.metrics import Judgment
 from kvtop.commands.diff.model import (
     CPU,
@@ -18,6 +20,9 @@ from kvtop.commands.diff.model import (
     OPS,
     Block,
     Pair,
+    RouteBlock,
+    RouteCost,
+    RouteRun,
     Run,
     total_counts,
 )
@@ -44,6 +49,9 @@ class Service(Struct, frozen=True):
     """The request rate that kvtop's own clients aim for, or None if the clients are unknown."""
     host: HostLoad | None = None
     routes: Mapping[str, Service] = field(default_factory=dict)
+    queued: float | None = None
+    """The seconds of the latency that a request waits for a worker, or None if that is unknown."""
+    file: str = "/srv/shop.py"
     noise: Sequence[float] = (1.0, 1.01) * (_BLOCKS // 2)
     """The factor by which the rate and the latency of each block differ from the mean."""
 
@@ -62,12 +70,23 @@ class Service(Struct, frozen=True):
             counts_requests=True,
             offered_loads=frozenset(loads),
             host_load=self.host,
+            routes=self._breakdown(),
         )
+
+    def _breakdown(self) -> dict[str, RouteRun]:
+        if self.queued is None or self.latency is None:
+            return {}
+        seconds = {Phase.QUEUED: self.queued, Phase.WORKING: self.latency - self.queued}
+        costs = {
+            phase: RouteCost(phase, phase, None, seconds[phase], 0, None, 0, False)
+            for phase in seconds
+        }
+        return {"GET /": RouteRun(RouteBlock(round(self.rate * _BLOCKS), costs), [], True, 0.0)}
 
     def _block(self, table: StackTable, seconds: int, failed: float, noise: float) -> Block:
         requests = self.rate * seconds
         counts = {
-            _stack(table, names): round(cost * requests * _SAMPLES_PER_CPU_SECOND)
+            _stack(table, names, self.file): round(cost * requests * _SAMPLES_PER_CPU_SECOND)
             for names, cost in self.cpu.items()
         }
         totals = {OPS: requests * noise, CPU: requests * sum(self.cpu.values())}
@@ -91,8 +110,8 @@ def serving(**routes: Service) -> Service:
     return Service(rate, latency, routes={f"GET /{name}": route for name, route in routes.items()})
 
 
-def _stack(table: StackTable, names: str) -> int:
-    frames = (managed_frame(name, "/srv/shop.py", 0) for name in names.split(";"))
+def _stack(table: StackTable, names: str, file: str) -> int:
+    frames = (managed_frame(name, file, 0) for name in names.split(";"))
     return table.stack_id([table.intern(frame) for frame in frames])
 
 
@@ -105,7 +124,8 @@ def compared(
         [service.run(table) for service in ([side] if isinstance(side, Service) else side)]
         for side in (before, after)
     )
-    pair = Pair(old, new, table, whole_stacks=(total_counts(old), total_counts(new)))
+    stacks, is_unrelated = (total_counts(old), total_counts(new)), share_no_code(table, old, new)
+    pair = Pair(old, new, table, whole_stacks=stacks, shares_no_code=is_unrelated)
     return compare(pair, [parse_condition(text) for text in conditions])
 
 

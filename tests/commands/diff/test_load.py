@@ -39,6 +39,16 @@ def test_the_throughput_of_waiting_clients_is_judged(slow: Service, fast: Servic
         pytest.param(Service(10, 0.0006), Service(20, 0.0003), id="warm caches"),
         pytest.param(Service(100, 0.010), Service(400, 0.020), id="more waiting clients"),
         pytest.param(
+            Service(100, 0.020, queued=0.010),
+            Service(100, 0.080, queued=0.070),
+            id="more connections to a saturated server",
+        ),
+        pytest.param(
+            Service(100, 0.010, queued=0.0),
+            Service(80, 0.400, {"parse": 0.0025, "render": 0.0025}, queued=0.388),
+            id="so many connections that the throughput falls",
+        ),
+        pytest.param(
             Service(50, cpu={"poll": 0.004}), Service(200, cpu={"poll": 0.001}), id="fixed costs"
         ),
         pytest.param(
@@ -70,6 +80,45 @@ def test_a_much_lower_latency_at_a_higher_rate_is_better_but_the_rate_is_not() -
 )
 def test_a_higher_rate_does_not_excuse_a_regression(before: Service, after: Service) -> None:
     assert compared(before, after).conclusion.judgment is Judgment.WORSE
+
+
+def test_the_first_line_gives_another_concurrency() -> None:
+    comparison = compared(Service(100, 0.020, queued=0.010), Service(100, 0.080, queued=0.070))
+
+    assert headline(comparison).startswith("Changed with 8 concurrent requests instead of 2: p50")
+
+
+@pytest.mark.parametrize(
+    "after",
+    [
+        pytest.param(Service(100, 0.080, queued=0.050), id="a longer wait of their own"),
+        pytest.param(
+            Service(100, 0.080, {"parse": 0.003, "render": 0.002}, queued=0.068),
+            id="a little more CPU time at the same rate",
+        ),
+        pytest.param(Service(100, 0.080), id="an unknown reason"),
+    ],
+)
+def test_a_longer_queue_does_not_excuse_a_regression(after: Service) -> None:
+    assert compared(Service(100, 0.020, queued=0.010), after).conclusion.judgment is Judgment.WORSE
+
+
+def test_unrelated_servers_are_neither_better_nor_worse() -> None:
+    comparison = compared(Service(), Service(200, 0.005, {"index": 0.001}, file="/srv/wiki.py"))
+
+    assert comparison.conclusion.judgment is Judgment.CHANGED
+    assert headline(comparison).endswith("; the runs seem to be of different programs")
+
+
+def test_a_rewrite_that_serves_the_same_route_is_judged() -> None:
+    routes = {"GET /": Service()}, {"GET /": Service(200, 0.005)}
+    rewrite = Service(200, 0.005, {"index": 0.001}, file="/srv/new.py", routes=routes[1])
+
+    assert compared(Service(routes=routes[0]), rewrite).conclusion.judgment is Judgment.BETTER
+
+
+def test_replaced_functions_of_one_file_are_the_same_program() -> None:
+    assert "different" not in headline(compared(Service(), Service(200, 0.005, {"index": 0.001})))
 
 
 def test_no_interval_is_given_that_contradicts_the_verdict() -> None:

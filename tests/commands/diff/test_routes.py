@@ -15,10 +15,11 @@ from kvtop.commands.diff.comparison import Comparison, compare
 from kvtop.commands.diff.findings import diff_findings
 from kvtop.commands.diff.headline import headline
 from kvtop.commands.diff.inputs import open_pair
-from kvtop.commands.diff.model import RouteCost, Selection
+from kvtop.commands.diff.model import RouteBlock, RouteCost, RouteRun, Selection
 from kvtop.commands.diff.routes import RowChange, route_notes
 from kvtop.model.events import ThreadState
 from kvtop.report.schemas import DIFF
+from tests.commands.diff import runs
 from tests.diagnosis.stacks import app
 from tests.factories.shop import QUERY, Shop
 from tests.schemas import parse_valid
@@ -100,6 +101,21 @@ def test_a_row_keeps_the_function_that_both_sides_have() -> None:
     row = RowChange(on_cpu_in("dedupe", 0.05), on_cpu_in("dedupe", 0.001))
 
     assert row.title == "on CPU in dedupe"
+
+
+def test_a_caller_of_a_pool_is_quoted_with_its_own_time() -> None:
+    page, facets = (AppFunction(app(name).function, "shop.py", 4) for name in ("page", "facets"))
+    waits = "waiting for a worker pool", Phase.POOL, ThreadState.THREAD
+    sides = (0.10, [(page, 0.3), (facets, 0.7)]), (0.03, [(page, 1.0)])
+    pair = runs.compared(runs.Service(20, 0.10), runs.Service(66, 0.03)).pair
+    for run, (seconds, waiters) in zip(pair.runs, sides, strict=True):
+        whole, *blocks = (
+            RouteBlock(10, {"": RouteCost(*waits, seconds * noise, 0, page, 0, False, waiters)})
+            for noise in (1.0, *runs.Service().noise)
+        )
+        run.routes = {"GET /": RouteRun(whole, blocks, True, 0.0)}
+
+    assert headline(compare(pair)).endswith("with 70 ms of the 100 ms in facets (shop.py:4)")
 
 
 def test_a_wait_is_blamed_on_the_function_that_changed_and_not_on_the_largest() -> None:

@@ -109,7 +109,7 @@ def compare(baseline: Results, results: Results, percent: float | None) -> GateS
         for name, (old, new) in pairs.items()
     }
     rows = [
-        [name, *_cells(pairs[name]), f"{change.relative:+.1%}", _verdict(change, alpha)]
+        [name, *_cells(pairs[name]), f"{change.relative:+z.1%}", _verdict(change, alpha)]
         if (change := changes.get(name))
         else [name, *_cells([result]), "", "no baseline"]
         for name, result in results.items()
@@ -138,7 +138,7 @@ def _check_limit(changes: Mapping[str, Difference], percent: float, alpha: float
     for name, change in changes.items():
         if change.delta <= percent / 100 * change.before.value:
             continue
-        text = f"{change.relative:+.1%} per operation, past the limit of {percent:g}%"
+        text = f"{change.relative:+z.1%} per operation, past the limit of {percent:g}%"
         status = GateStatus.FAIL if _is_significant(change, alpha) else GateStatus.INCONCLUSIVE
         if status is GateStatus.INCONCLUSIVE:
             text += f", which may be noise; {_ADVICE}"
