@@ -23,6 +23,7 @@ from msgspec.structs import replace
 
 from kvtop.analysis.command.time_breakdown import RunAccount
 from kvtop.analysis.requests.slow_route import SlowRoute
+from kvtop.analysis.requests.stages import POOL_PHASES
 from kvtop.diagnosis.causes.cause import Cause
 from kvtop.diagnosis.causes.selection import cause_of
 from kvtop.diagnosis.decision_table import RuleLog
@@ -49,6 +50,22 @@ class Choice(Struct, frozen=True):
     """
     is_of_tail: bool = False
     """Whether the chosen cause explains tail latency rather than typical requests."""
+
+    @property
+    def of_saturation(self) -> Cause | None:
+        """The cause to report if the program is too busy, although its requests are not slow.
+
+        Requests that wait for the work of other threads name that work in their own way, such as by
+        the caller of a pool. Their cause then stays the same at any latency.
+        """
+        cause, of_work = self.cause, self.of_work
+        if cause is None or of_work is None or of_work.place is None or not cause.is_substantial:
+            return of_work
+        assert cause.place is not None
+        if cause.reason is None or cause.place.main.frame == of_work.place.main.frame:
+            return of_work
+        is_for_others = cause.phase in POOL_PHASES or cause.part.state is ThreadState.GIL
+        return cause if is_for_others and of_work.state is ThreadState.ON_CPU else of_work
 
 
 def choose_cause(snapshot: Snapshot, run: RunAccount | None, rule_log: RuleLog) -> Choice:

@@ -148,8 +148,8 @@ def run_rules(snapshot: Snapshot, run: RunAccount | None, rule_log: RuleLog) -> 
             # A replicated store needs a sync and a round trip, so a latency of a few milliseconds
             # is not a problem in itself.
             bottleneck = _Bottleneck(cause, label_of(cause), Severity.INFO) if is_awaited else None
-        elif choice.of_work and is_awaited and not _requests_only_lack_cpu(snapshot, impact):
-            bottleneck = _bottleneck_of_work(choice.of_work, impact, label_of)
+        elif choice.of_saturation and is_awaited and not _requests_only_lack_cpu(snapshot, impact):
+            bottleneck = _bottleneck_of_work(choice.of_saturation, impact, label_of)
         else:
             bottleneck = None
         if bottleneck is not None and bottleneck.may_be_by_design:

@@ -48,14 +48,19 @@ def call_slow(seconds: float, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_the_latency_thresholds_change_no_cause(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     if not has_traced_requests(name):
         return
-    causes = set()
+    causes, faults = set(), set()
     for seconds in (0.002, 0.05, 5.0):
         call_slow(seconds, monkeypatch)
         report = replay(CASES[name].recording)
+        first, function = statements(report)[0], named_function(report)
+        faults.add(first["rule"] if first["kind"] == "cluster" and not first["function"] else None)
+        # A cluster's fault, such as an alarm, is the cause. Slow requests only add a finding to it.
+        is_only_fault = first["kind"] == "cluster" and function is None
         # Time that is spread out has no cause. A warning then names only its largest part.
-        if NOTHING_STANDS_OUT not in statements(report)[0]["headline"]:
-            causes.add(named_function(report))
+        if NOTHING_STANDS_OUT not in first["headline"] and not is_only_fault:
+            causes.add(function)
 
+    assert len(faults) == 1, faults
     assert len(causes) <= 1, causes
 
 
