@@ -29,7 +29,7 @@ from msgspec.structs import replace
 from kvtop.analysis.command.time_breakdown import MIN_NOTABLE_SECONDS, RunAccount
 from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.analysis.functions.tables import program_functions
-from kvtop.analysis.outline.call_paths import is_call
+from kvtop.analysis.outline.call_paths import is_call, path_as_in_perf_top
 from kvtop.analysis.outline.model import (
     IMPORTING,
     InChildren,
@@ -499,7 +499,9 @@ def _writer(subject: Subject, locate: Locate = lambda function, _: function) -> 
 def _cpu_use(place: Place, panes: Panes) -> str:
     """Return a headline like ``build_csv (slow.py:17) uses 57% of CPU time``."""
     profile, path = panes.cpu().profile, path_text(place, panes.locate)
-    shares = shares_in(profile.table, profile.counts, place.by_importance)
+    shares = shares_in(
+        profile.table, profile.counts, place.by_importance, path_of=path_as_in_perf_top
+    )
     if len(place.functions) == 1 and code_origin(place.main.frame) is CodeOrigin.ENTRY_POINT:
         # An entry point is on every stack, so only its self time is informative.
         rows = program_functions(profile.table, profile.counts)

@@ -55,3 +55,14 @@ def test_the_caller_of_a_cgo_stub_is_named_instead_of_the_stub() -> None:
     function = scenario.diagnose().shown[0].function
     assert function is not None and function.symbol == "main.rank"
     assert "_Cfunc_score" in scenario.diagnose().shown[0].headline
+
+
+def test_a_function_has_its_total_of_perf_top_although_the_scheduler_ran_on_its_stack() -> None:
+    stack = "runtime.goexit shop", "main.relay shop"
+    scheduler = (f"runtime.{name} shop" for name in ("selectgo", "mcall", "schedule", "futex"))
+    scenario = Scenario().process(RUNNING, cpu=1).cpu_samples(600, *stack)
+    scenario.cpu_samples(80, *stack, *scheduler)
+    finding = scenario.cpu_samples(320, "runtime.goexit shop", "main.parse shop").first
+
+    assert finding.headline == "main.relay uses 68% of CPU time"
+    assert finding.outline[1].amount == "68%"
