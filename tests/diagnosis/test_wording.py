@@ -45,6 +45,14 @@ def test_a_headline_names_the_call_into_a_library_and_not_its_decorator() -> Non
     assert scenario.headline.startswith("report (shop.py:9) → Table.group → clone uses")
 
 
+def test_a_nested_function_is_named_without_its_locals() -> None:
+    scenario = cpu_bound().cpu_samples(700, app("serve.<locals>.handle", 9))
+    finding = scenario.cpu_samples(300, app("load")).first
+
+    assert finding.headline.startswith("serve.handle (shop.py:9) uses")
+    assert finding.outline[1].text == "serve.handle (shop.py:9)"
+
+
 def test_the_row_of_the_cause_has_its_whole_chain_of_calls() -> None:
     steps = [package(f"step{number}", "table/group.py") for number in range(6)]
     scenario = cpu_bound().cpu_samples(700, app("report", 9), *steps).cpu_samples(300, app("load"))

@@ -28,6 +28,17 @@ def test_a_few_errors_are_no_problem(errors: int, expected: list[str]) -> None:
     assert scenario.rule_ids == expected
 
 
+@pytest.mark.parametrize(("lower_bounds", "takes"), [(0, "takes "), (1, "takes at least ")])
+def test_a_warning_marks_a_latency_that_is_a_lower_bound(lower_bounds: int, takes: str) -> None:
+    scenario, stats = light_server(), route(SLOW_ROUTE, 0.3, 1, lower_bounds=lower_bounds)
+    for second in range(1, scenario.seconds + 1):
+        parts = [InState(KernelState.SLEEP, 0.3)]
+        scenario.event(observed(SLOW_ROUTE, parts, second - 1.0, time=second))
+        scenario.event(ServedRequests(second, 1.0, 1.0, (stats,)))
+
+    assert scenario.headline.removeprefix(f"{SLOW_ROUTE} {takes}")[0].isdigit()
+
+
 def test_a_route_that_drops_its_requests_fails() -> None:
     scenario = light_server()
     for second in range(1, scenario.seconds + 1):
