@@ -31,6 +31,8 @@ Operation = Callable[[argparse.Namespace, Addresses], Coroutine[Any, Any, int]]
 
 _DEFAULT_DEADLINE_SECONDS = 10.0
 _MAX_DISCOVERY_SECONDS = 5.0
+_PLAIN_BYTES = bytes(range(ord(" "), ord("~") + 1)).replace(b"\\", b"")
+"""The bytes that `printable` leaves alone wherever they occur."""
 _STATUS_NAMES = "Node", "Role"
 _STATUS_NUMBERS = "Term", "Commit", "Applied", "Keys", "fsync p99"
 _MEMBERSHIP_CHANGES = {
@@ -158,9 +160,15 @@ async def _scan(arguments: argparse.Namespace, addresses: Addresses) -> int:
     end = None if arguments.end is None else _encode(arguments.end)
     async with _clerk(arguments, addresses) as clerk:
         async for page in clerk.scan_pages(_encode(arguments.start), end, arguments.limit):
-            lines = [f"{printable(key)}\t{printable(value)}\n" for key, value in page]
-            sys.stdout.write("".join(lines))
+            sys.stdout.write(_lines_of(page))
     return 0
+
+
+def _lines_of(pairs: Sequence[tuple[bytes, bytes]]) -> str:
+    text = b"".join([b"%b\t%b\n" % pair for pair in pairs])
+    if len(text.translate(None, _PLAIN_BYTES)) == len(b"\t\n") * len(pairs):
+        return text.decode()
+    return "".join([f"{printable(key)}\t{printable(value)}\n" for key, value in pairs])
 
 
 async def _member(arguments: argparse.Namespace, addresses: Addresses) -> int:

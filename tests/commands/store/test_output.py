@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvtop.cli.main import main
-from kvtop.commands.store.kv import printable
+from kvtop.commands.store.kv import _lines_of, printable
 
 
 @pytest.mark.parametrize(
@@ -17,10 +17,13 @@ from kvtop.commands.store.kv import printable
         (b"\x1b]0;title\x07", "\\x1b]0;title\\x07"),
         (b"\xff\n\t\\", "\\xff\\n\\t\\\\"),
         ("\u202e".encode(), "\\u202e"),
+        (b"a\tb", "a\\tb"),
+        (b"\\", "\\\\"),
     ],
 )
 def test_stored_value_cannot_control_the_terminal(value: bytes, printed: str) -> None:
     assert printable(value) == printed
+    assert _lines_of([(b"a", b"b"), (b"key", value)]) == f"a\tb\nkey\t{printed}\n"
 
 
 def test_server_names_the_invalid_line_of_its_configuration(
