@@ -16,6 +16,7 @@ from kvtop.formats.svg.write import SvgView
 from kvtop.formats.write import OutputFormat, render
 from kvtop.model.profile.model import Profile, Split
 from kvtop.model.profile.units import SAMPLES_UNIT, split_unit
+from kvtop.util.garbage import rare_collections
 
 _DESCRIPTION = f"""\
 Write a profile as an SVG flamegraph, as folded stacks, or for speedscope or pprof.
@@ -51,6 +52,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 @with_input_limits
+@rare_collections()
 def run(arguments: argparse.Namespace) -> int:
     """Write the files and return the exit code. Raises UsageError for bad input."""
     formats = formats_by_path("flame", arguments.output or [STDOUT], arguments.format)

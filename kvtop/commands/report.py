@@ -20,6 +20,7 @@ from kvtop.formats.url import is_clickhouse_url
 from kvtop.formats.write import OutputFormat, preferred_suffix
 from kvtop.linux.output_files import unused_path
 from kvtop.model.profile.model import Profile
+from kvtop.util.garbage import rare_collections
 
 _DESCRIPTION = f"""\
 Write a report: a self-contained HTML page, or Markdown.
@@ -41,6 +42,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 @with_input_limits
+@rare_collections()
 def run(arguments: argparse.Namespace) -> int:
     """Write the files and return the exit code. Raises UsageError for bad input."""
     paths = arguments.output or [_named_after_input(arguments)]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import sys
 import threading
 import time
@@ -11,6 +10,7 @@ from contextlib import contextmanager, suppress
 
 from kvtop.cli.streams import is_dumb_terminal, show_status
 from kvtop.formats.recording.reader import Recording
+from kvtop.util.garbage import rare_collections
 
 SECONDS_UNTIL_BAR = 1.0
 """Delay before the progress bar appears, so that it does not flicker during a short load."""
@@ -18,24 +18,19 @@ _SECONDS_BETWEEN_DRAWS = 0.1
 _BAR_COLUMNS = 15
 """Width of the progress bar. The whole line must fit in 40 columns, because a wrapped line cannot
 be erased."""
-_OBJECTS_PER_COLLECTION = 2_000_000
-"""Garbage collector threshold while a recording loads. Nearly all loaded objects survive, and
-scanning them would take a tenth of the load time."""
 
 
 @contextmanager
 def loading(recording: Recording) -> Iterator[None]:
     """Show a progress bar while a recording loads. The ``with`` block must not print."""
-    is_done, thresholds = threading.Event(), gc.get_threshold()
+    is_done = threading.Event()
     drawing = threading.Thread(target=_draw, args=(recording, is_done), daemon=True)
     if sys.stderr.isatty() and not is_dumb_terminal():
         drawing.start()
-    gc.set_threshold(_OBJECTS_PER_COLLECTION)
     try:
-        yield
+        with rare_collections():
+            yield
     finally:
-        gc.freeze()
-        gc.set_threshold(*thresholds)
         is_done.set()
         if drawing.is_alive():
             drawing.join()
