@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from array import array
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import cached_property
 from itertools import accumulate, repeat
 from operator import attrgetter
@@ -35,7 +35,7 @@ Groups = Mapping[str, Mapping[int, int]]
 ROOT = 0
 
 ROOT_FRAME = Frame("all", "", FrameKind.GROUP)
-NAME_ORDER = attrgetter("symbol", "object", "file", "line", "kind")
+NAME_ORDER = attrgetter("symbol", "object", "file", "line", "kind", "is_inlined", "is_one_liner")
 
 
 class TreeOptions(Struct, frozen=True):
@@ -74,11 +74,11 @@ class CallTree(Struct, dict=True):
         return len(self.frame)
 
     @cached_property
-    def ends(self) -> list[int]:
+    def ends(self) -> Sequence[int]:
         """For each node, the index after its last descendant."""
         size = len(self.depth)
         depths = [*self.depth, -1]
-        ends = [size] * size
+        ends = array("Q", [size]) * size
         # A subtree ends at the next node that is not deeper. Going backwards, keep a stack of the
         # nodes that can still be that end.
         candidates = [size]
@@ -115,10 +115,10 @@ def call_tree(groups: Groups, table: StackTable, reverse: bool = False) -> CallT
 
     ``reverse`` puts the leaf functions first, with their callers below them.
     """
-    # Profiles have up to half a million frame occurrences, so all stacks are encoded in one pass
-    # and sliced apart afterwards.
+    # Profiles have millions of frame occurrences, so all stacks are encoded in one pass and sliced
+    # apart afterwards.
     packed_stacks = [table.packed(stack) for counts in groups.values() for stack in counts]
-    frame_ids = array(FRAME_CODE, b"".join(packed_stacks))
+    frame_ids = memoryview(b"".join(packed_stacks)).cast(FRAME_CODE)
     frames_by_id = {
         distinct_id: table.display_frame(table.frame(distinct_id)) for distinct_id in set(frame_ids)
     }
@@ -134,6 +134,7 @@ def call_tree(groups: Groups, table: StackTable, reverse: bool = False) -> CallT
     encoded = "".join(map(character_by_id.__getitem__, frame_ids))
 
     bytes_per_frame = frame_ids.itemsize
+    del frame_ids
     stack_ends = accumulate(len(stack) // bytes_per_frame for stack in packed_stacks)
     paths: list[tuple[str, int, str, int]] = []
     start = 0
@@ -143,21 +144,23 @@ def call_tree(groups: Groups, table: StackTable, reverse: bool = False) -> CallT
             path = encoded[start:end]
             start = end
             paths.append((prefix + (path[::-1] if reverse else path), weight, name, stack))
-    del frame_ids, encoded  # The tree needs the memory.
-    paths.sort()
+    del encoded  # The tree needs the memory.
+    paths.sort(reverse=True)
     return _tree_from_paths([*frames, ROOT_FRAME], paths)
 
 
 def _tree_from_paths(frames: list[Frame], paths: list[tuple[str, int, str, int]]) -> CallTree:
-    """Build a tree from sorted (path, weight, group name, stack ID) tuples.
+    """Build a tree from (path, weight, group name, stack ID) tuples in descending order.
 
     A path encodes a stack as a string, in which each code point is an index into ``frames``.
+    ``paths`` is emptied on the way, so that the tree can reuse its memory.
     """
     new_nodes: list[str] = []
     depths, self_weights = [0], [0]
     previous = ""
     leaves = defaultdict[str, dict[int, int]](dict)
-    for path, weight, group, stack in paths:
+    while paths:
+        path, weight, group, stack = paths.pop()
         if path == previous:
             self_weights[-1] += weight
             leaves[group][stack] = len(self_weights) - 1

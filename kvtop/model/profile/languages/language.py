@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from enum import Enum, auto
-from functools import lru_cache
+from functools import cache, lru_cache
 from typing import Protocol
 
 from msgspec import Struct, field
@@ -72,14 +72,20 @@ class Functions(Struct, frozen=True, cache_hash=True):
         return Functions(self.alternatives + other.alternatives)
 
 
+_compiled = cache(re.compile)
+"""Compiles a pattern on its first use. A lookup is several times as fast as in re's own cache."""
+
+
 @lru_cache(maxsize=16384)
 def _has(functions: Functions, symbol: str, file: str, object_name: str) -> bool:
-    return any(
-        (not in_file or re.search(in_file, file))
-        and (not in_object or re.fullmatch(in_object, object_name))
-        and (not named or re.fullmatch(named, symbol))
-        for named, in_file, in_object in functions.alternatives
-    )
+    for named, in_file, in_object in functions.alternatives:
+        if (
+            (not in_file or _compiled(in_file).search(file))
+            and (not in_object or _compiled(in_object).fullmatch(object_name))
+            and (not named or _compiled(named).fullmatch(symbol))
+        ):
+            return True
+    return False
 
 
 def functions(named: str = "", in_file: str = "", in_object: str = "") -> Functions:
