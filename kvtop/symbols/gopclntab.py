@@ -22,9 +22,9 @@ import struct
 import time
 from array import array
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from functools import cached_property, lru_cache
+from functools import cached_property, lru_cache, partial
 from itertools import islice
 from typing import NamedTuple
 
@@ -71,6 +71,7 @@ _SHORT_PC_VALUE_TABLE_BYTES = 512
 shorter."""
 _MAX_DECODED_PC_VALUES = 1 << 19  # 8 MB for each program
 _MAX_CACHED_FUNCTIONS = 4096
+_MAX_CACHED_FRAMES = 8192
 _MAX_INLINING_DEPTH = 32
 _MAX_LINE = 1 << 30
 _MAX_FUNCTIONS_SEARCHED_FOR_TREES = 2000
@@ -290,7 +291,7 @@ class GoTable:
         if file < 0 or not 0 < line < _MAX_LINE:
             return "", 0
         name = self._int32(self.layout.compilation_units + 4 * (function.cu_offset + file))
-        return string_at(self.data, self.layout.file_names + name), line
+        return self._string_at(self.layout.file_names + name), line
 
     def _value(self, table: int, pc: int) -> int:
         assert self.layout is not None
@@ -337,7 +338,11 @@ class GoTable:
         return self.records_offset + self._functab[2 * index + 1]
 
     def _name_at(self, offset: int) -> str:
-        return string_at(self.data, self.names_offset + offset)
+        return self._string_at(self.names_offset + offset)
+
+    @cached_property
+    def _string_at(self) -> Callable[[int], str]:
+        return lru_cache(_MAX_CACHED_FUNCTIONS)(partial(string_at, self.data))
 
     def _int32(self, offset: int) -> int:
         return int.from_bytes(self.data[offset : offset + 4], "little", signed=True)
@@ -439,16 +444,24 @@ def go_frames(
 ) -> list[Frame]:
     """Convert the result of `GoTable.locations` to stack frames. ``path`` is the Go program."""
     return [
-        Frame(
-            *_names_to_show(pid, path, name, object_name),
-            FrameKind.NATIVE,
-            safe_text(file),
-            valid_line(line),
-            language=GO.name,
-            is_inlined=depth > 0,
-        )
-        for depth, (name, file, line) in enumerate(locations)
+        _frame_at(pid, path, location, object_name, depth > 0)
+        for depth, location in enumerate(locations)
     ]
+
+
+@lru_cache(maxsize=_MAX_CACHED_FRAMES)
+def _frame_at(
+    pid: int, path: str, location: GoLocation, object_name: str, is_inlined: bool
+) -> Frame:
+    name, file, line = location
+    return Frame(
+        *_names_to_show(pid, path, name, object_name),
+        FrameKind.NATIVE,
+        safe_text(file),
+        valid_line(line),
+        language=GO.name,
+        is_inlined=is_inlined,
+    )
 
 
 @lru_cache(maxsize=4096)

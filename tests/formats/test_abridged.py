@@ -16,6 +16,7 @@ from kvtop.collectors.perf.rewriter.synthetic_records import CONTEXT_KERNEL, CON
 from kvtop.collectors.perf.script.parser import SCRIPT_OPTIONS
 from kvtop.formats.model import ProfileError, ReadOptions
 from kvtop.formats.perf.abridged import AbridgedFile, CannotAbridge
+from kvtop.formats.perf.damage import samples_hidden_in
 from kvtop.formats.perf_process import PerfScript
 from kvtop.formats.read import open_profile
 from kvtop.model.profile.frames import FrameKind
@@ -242,6 +243,32 @@ def test_a_limit_on_the_size_of_files_leaves_the_file_to_perf(tmp_path: Path) ->
     flame = sys.executable, "-B", "-m", "kvtop", "flame", path, "--format", "folded"
 
     assert subprocess.check_output(["prlimit", "--fsize=500", *flame]).endswith(b" 3\n")
+
+
+@pytest.mark.parametrize(
+    "damaged",
+    [
+        sample(7, 8, 4 * 10**9, CONTEXT_USER, 0x400100),
+        other_record(pipe.COMM, struct.pack("=II8s", 7, 9, b"other"), 7, 9, 1, 0),
+        ROUND,
+    ],
+    ids=["sample", "comm", "round"],
+)
+def test_samples_that_a_wrong_size_skips_are_counted(damaged: bytes, tmp_path: Path) -> None:
+    skipped = sample(7, 8, 5 * 10**9, CONTEXT_USER, 0x400200) + ROUND
+    kind, misc, _ = pipe.HEAD.unpack_from(damaged)
+    path = tmp_path / "perf.data"
+    path.write_bytes(perf_data(record(kind, damaged[pipe.HEAD.size :] + 2 * skipped, misc)))
+
+    notes = open_profile(str(path)).notes
+
+    assert "the perf.data is damaged, so 2 samples could not be read" in notes
+
+
+def test_an_address_that_resembles_a_header_is_no_damage() -> None:
+    (address,) = struct.unpack("=Q", pipe.HEAD.pack(pipe.SAMPLE, 2, 16))
+
+    assert not samples_hidden_in(sample(7, 8, 1, CONTEXT_USER, address, 0x400100, 0x400200))
 
 
 def test_a_call_chain_that_is_longer_than_its_record_is_damage(tmp_path: Path) -> None:

@@ -22,7 +22,7 @@ import struct
 from array import array
 from bisect import bisect_left, bisect_right, insort
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from itertools import chain, filterfalse, islice, repeat
 from operator import itemgetter, truediv
@@ -39,7 +39,9 @@ from kvtop.collectors.perf.rewriter.synthetic_records import (
 )
 from kvtop.collectors.perf.script.frames import FrameParser, PrintedStack
 from kvtop.collectors.perf.script.parser import MAX_PRINTED_FRAMES, ScriptParser
+from kvtop.formats.perf.damage import samples_hidden_in
 from kvtop.formats.perf.header import DataSection, read_attr_records
+from kvtop.formats.perf.samples import SampleColumns, thread_of
 from kvtop.linux.memfd import memfd_create
 from kvtop.model.events import StackSample
 
@@ -52,7 +54,7 @@ _LINES_PER_BATCH = 20_000
 """How many frames get their source lines at once. They must fit in `SourceFrames`'s cache."""
 _MAX_SORTED_INSERTS = 100
 """Inserting this many numbers into a sorted list takes about as long as sorting it again."""
-_SAMPLES_PER_BATCH = 20_000
+_SAMPLES_PER_BATCH = 100_000
 _EMPTY_SEGMENT = 1
 """The number of the segment without frames. Numbers start here, so that each is true."""
 _NO_TIME = 0, 2**64 - 1
@@ -199,7 +201,7 @@ class AbridgedFile:
 
     def samples(
         self, answers: Sequence[StackSample], printed: Sequence[list[str]], parser: ScriptParser
-    ) -> Iterator[list[StackSample]]:
+    ) -> Iterator[SampleColumns]:
         """Yield the samples of the original file in batches, with stacks from ``parser``.
 
         ``answers`` and ``printed`` are what a `LineKeepingParser` made of perf's output for the
@@ -207,40 +209,41 @@ class AbridgedFile:
         """
         if [answer.time for answer in answers] != self._query_times:
             raise CannotAbridge
-        frames = list(self._frames_of_segments(answers, printed, parser.frames))
+        frames = self._frames_of_segments(answers, printed, parser.frames)
         stack_ids = [
             parser.stack_id([*frames[a], *frames[b], *frames[c], *frames[d]])
             for a, b, c, d in self._stacks
         ]
-        thread_columns = list(zip(*answers, strict=True))[1:5]  # PID, TID, name and event
+        thread_of_query = list(map(thread_of, answers))
         for start in range(0, len(self._samples), 4 * _SAMPLES_PER_BATCH):
-            batch = self._samples[start : start + 4 * _SAMPLES_PER_BATCH].tolist()
+            batch = self._samples[start : start + 4 * _SAMPLES_PER_BATCH]
             times, periods, threads, stacks = (batch[column::4] for column in range(4))
-            rows = zip(
-                map(truediv, times, repeat(_NANOSECONDS_PER_SECOND)),
-                *(map(column.__getitem__, threads) for column in thread_columns),
+            yield SampleColumns(
+                list(map(truediv, times, repeat(_NANOSECONDS_PER_SECOND))),
+                list(map(thread_of_query.__getitem__, threads)),
                 periods,
-                map(stack_ids.__getitem__, stacks),
-                strict=True,
+                list(map(stack_ids.__getitem__, stacks)),
             )
-            # Equivalent to StackSample(*row), but skips its Python-level __new__.
-            yield list(map(tuple.__new__, repeat(StackSample), rows))
 
     def _frames_of_segments(
         self, answers: Sequence[StackSample], printed: Sequence[list[str]], parser: FrameParser
-    ) -> Iterator[list[int]]:
-        lines_of = [printed[answer.stack] for answer in answers].__getitem__
-        batch: list[PrintedStack] = []
-        batch_lines = 0
-        for number, (queries, has_return_addresses) in enumerate(self._segments, 1):
-            lines = list(chain.from_iterable(map(lines_of, queries)))
-            callers = None if has_return_addresses is None else has_return_addresses * len(lines)
-            batch.append(PrintedStack(answers[queries[0]].pid if queries else 0, lines, callers))
-            batch_lines += len(lines)
-            if batch_lines >= _LINES_PER_BATCH or number == len(self._segments):
-                parser.prefetch_blocking(batch)
-                yield from (parser.parse(part.lines, part.pid, part.callers) for part in batch)
-                batch, batch_lines = [], 0
+    ) -> list[list[int]]:
+        frames_by_query = {}
+        for kind in True, False, None:
+            of_kind = (part.queries for part in self._segments if part.has_return_addresses is kind)
+            asked = {query: answers[query] for query in dict.fromkeys(chain.from_iterable(of_kind))}
+            distinct: dict[int, PrintedStack] = {}  # Many processes get the same answers.
+            for answer in asked.values():
+                if answer.stack not in distinct:
+                    lines = printed[answer.stack]
+                    callers = None if kind is None else kind * len(lines)
+                    distinct[answer.stack] = PrintedStack(answer.pid, lines, callers)
+            frames = dict(zip(distinct, _parsed(distinct.values(), parser), strict=True))
+            frames_by_query[kind] = {query: frames[answer.stack] for query, answer in asked.items()}
+        return [
+            list(chain.from_iterable(map(frames_by_query[kind].__getitem__, queries)))
+            for queries, kind in self._segments
+        ]
 
     # The file
 
@@ -296,7 +299,7 @@ class AbridgedFile:
             kind = record.type
             if kind == pipe.SAMPLE:
                 waiting.append((sample_time(record.data, self._identifier_bytes)[0], record))
-            elif kind not in _KNOWN_RECORDS:
+            elif kind not in _KNOWN_RECORDS or samples_hidden_in(record.data):
                 raise CannotAbridge
             elif kind != pipe.FINISHED_ROUND:
                 if (time := self._time_of(record)) in _NO_TIME:
@@ -357,9 +360,10 @@ class AbridgedFile:
                 raise CannotAbridge
             number, attr, read_fields, chain_offset, fixed_period = event
             pid, tid, period, depth = read_fields(data)
-            call_chain = data[chain_offset : chain_offset + 8 * depth]
-            if len(call_chain) != 8 * depth:
+            chain_end = chain_offset + 8 * depth
+            if chain_end != len(data) and (chain_end > len(data) or samples_hidden_in(data)):
                 raise CannotAbridge
+            call_chain = data[chain_offset:chain_end]
             thread = thread_queries[tid].get((pid, number, misc))
             if thread is None:
                 thread = self._ask(_Sample(data, attr, time), ())
@@ -449,6 +453,19 @@ class AbridgedFile:
                     self._without_main_thread.add(pid)
         elif kind == pipe.HEADER_ATTR:
             self._add_event(data)
+
+
+def _parsed(stacks: Collection[PrintedStack], parser: FrameParser) -> Iterator[list[int]]:
+    """Yield the frame IDs of each stack. The source lines are looked up in batches."""
+    batch: list[PrintedStack] = []
+    batch_lines = 0
+    for number, stack in enumerate(stacks, 1):
+        batch.append(stack)
+        batch_lines += len(stack.lines)
+        if batch_lines >= _LINES_PER_BATCH or number == len(stacks):
+            parser.prefetch_blocking(batch)
+            yield from (parser.parse(part.lines, part.pid, part.callers) for part in batch)
+            batch, batch_lines = [], 0
 
 
 def _is_plain(attr: EventAttr) -> bool:

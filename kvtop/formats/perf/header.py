@@ -21,8 +21,6 @@ offset and size of the sections with the event attributes and with the data."""
 _DATA_SECTION_OFFSET = 40
 _MAX_ATTR_BYTES = 16 << 20
 """Size limit for the attributes of all events, together with their IDs."""
-RECORD_HEADER = struct.Struct("=I2xH")
-"""From struct perf_event_header (linux/perf_event.h): type and size."""
 _FEATURE_BITS_OFFSET = 72
 _SECTION = struct.Struct("=QQ")
 _FEATURE_NUMBER = struct.Struct("=Q")
@@ -113,7 +111,7 @@ def _piped_feature(file: IO[bytes], feature: Feature) -> bytes:
     position = len(PIPE_HEADER)
     for _ in range(_MAX_RECORDS_BEFORE_FEATURE):
         file.seek(position)
-        record_type, size = RECORD_HEADER.unpack(file.read(RECORD_HEADER.size))
+        record_type, _, size = HEAD.unpack(file.read(HEAD.size))
         number = _FEATURE_NUMBER.unpack(file.read(_FEATURE_NUMBER.size))[0]
         if record_type == HEADER_FEATURE and number == feature:
             return file.read(_MAX_FEATURE_BYTES)

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Collection, Iterable, Sequence
+from itertools import repeat
 from math import inf
-from operator import attrgetter, mul
+from operator import attrgetter
+from typing import NamedTuple
 
 from msgspec import Struct, field
 
@@ -25,6 +27,33 @@ _MIN_PERIOD_EVENNESS = 0.5
 """The user is warned if Jain's fairness index of the sample periods is below this value. Counting
 samples then gives a clearly different profile than counting events.
 """
+thread_of = attrgetter("pid", "tid", "comm", "event")
+
+
+class SampleColumns(NamedTuple):
+    """A batch of samples, which are much cheaper to count this way than as `StackSample`s."""
+
+    times: Sequence[float]
+    threads: Sequence[tuple[int, int, str, str]]
+    """The results of `thread_of`."""
+    periods: Sequence[int]
+    stacks: Sequence[int]
+
+    @classmethod
+    def of(cls, samples: Sequence[StackSample]) -> SampleColumns:
+        """Convert rows to columns."""
+        return cls(
+            [sample.time for sample in samples],
+            list(map(thread_of, samples)),
+            [sample.period for sample in samples],
+            [sample.stack for sample in samples],
+        )
+
+    def rows(self) -> list[StackSample]:
+        """Convert the columns to rows."""
+        rows = zip(self.times, *zip(*self.threads, strict=True), *self[2:], strict=True)
+        # Equivalent to StackSample(*row), but skips its Python-level __new__.
+        return list(map(tuple.__new__, repeat(StackSample), rows))
 
 
 class EventTotals(Struct):
@@ -102,6 +131,13 @@ class PerfSamples:
         end = self._time_origin + self._options.end
         self._undecided.append([sample for sample in samples if sample.time < end])
 
+    def add_columns(self, samples: SampleColumns) -> None:
+        """Add a batch that is not empty, like `add`."""
+        if self._sink is None and not self._options.has_range:
+            self._aggregate(samples)
+        else:
+            self.add(samples.rows())
+
     def finish(self) -> None:
         """Count the samples in the selected time range, once the whole file has been read."""
         start = self._time_origin + self._options.start
@@ -112,15 +148,10 @@ class PerfSamples:
                 self._count(selected)
 
     def _count(self, samples: Sequence[StackSample]) -> None:
-        times = list(map(attrgetter("time"), samples))
-        self._first_time = min(self._first_time, min(times))
-        self._last_time = max(self._last_time, latest := max(times))
-        if self._sink is not None and latest > 0:
+        columns = SampleColumns.of(samples)
+        if self._sink is not None and max(columns.times) > 0:
             self._sink(list(samples))
-        events = dict.fromkeys(map(attrgetter("event"), samples))
-        for event in events:
-            of_event = samples if len(events) == 1 else [s for s in samples if s.event == event]
-            self._aggregate(event, of_event)
+        self._aggregate(columns)
 
     def choose_event(self, recorded_first: str = "") -> tuple[str, EventTotals]:
         """Return the event to show, and its totals.
@@ -173,29 +204,33 @@ class PerfSamples:
             notes.append(f"{event} is the sum of {kinds}; --event with such a name selects one")
         return notes
 
-    def _aggregate(self, event: str, samples: Sequence[StackSample]) -> None:
-        totals = self.events.setdefault(event, EventTotals())
-        periods = list(map(attrgetter("period"), samples))
-        totals.samples += len(samples)
-        totals.period_sum += sum(periods)
-        totals.period_square_sum += sum(map(mul, periods, periods))
+    def _aggregate(self, samples: SampleColumns) -> None:
+        self._first_time = min(self._first_time, min(samples.times))
+        self._last_time = max(self._last_time, max(samples.times))
+        targets = {thread: self._totals_of(*thread) for thread in dict.fromkeys(samples.threads)}
         # Counting is several times faster than adding, and a timer's samples have equal periods.
-        equal_samples = Counter(map(attrgetter("pid", "tid", "comm", "stack", "period"), samples))
+        equal_samples = Counter(zip(samples.threads, samples.periods, samples.stacks, strict=True))
+        for (thread, period, stack), number in equal_samples.items():
+            totals, count_by_stack, period_by_stack = targets[thread]
+            period_sum = number * period
+            totals.samples += number
+            totals.period_sum += period_sum
+            totals.period_square_sum += period_sum * period
+            count_by_stack[stack] = count_by_stack.get(stack, 0) + number
+            period_by_stack[stack] = period_by_stack.get(stack, 0) + period_sum
+
+    def _totals_of(
+        self, pid: int, tid: int, comm: str, event: str
+    ) -> tuple[EventTotals, dict[int, int], dict[int, int]]:
+        """Return an event's totals, and a thread's sample counts and period sums by stack."""
+        totals, origin = self.events.setdefault(event, EventTotals()), Origin(pid, tid, comm)
         if not self._weighs_by_period(event):
             counts, period_sums = totals.counts_by_thread, totals.periods_by_thread
         elif is_clock_event(event):
             counts, period_sums = totals.samples_by_thread, totals.counts_by_thread
         else:
             counts, period_sums = {}, totals.counts_by_thread
-        threads: dict[tuple[int, int, str], tuple[dict[int, int], dict[int, int]]] = {}
-        for (pid, tid, comm, stack, period), number in equal_samples.items():
-            if (thread := threads.get((pid, tid, comm))) is None:
-                origin = Origin(pid, tid, comm)
-                thread = counts.setdefault(origin, {}), period_sums.setdefault(origin, {})
-                threads[pid, tid, comm] = thread
-            count_by_stack, period_by_stack = thread
-            count_by_stack[stack] = count_by_stack.get(stack, 0) + number
-            period_by_stack[stack] = period_by_stack.get(stack, 0) + number * period
+        return totals, counts.setdefault(origin, {}), period_sums.setdefault(origin, {})
 
     def _first_event_of_pmu(self, wanted: str) -> str | None:
         """Find an event by the name of its PMU alone, such as ``cpu_atom`` or ``ibs_op``."""
