@@ -23,6 +23,7 @@ import dataclasses
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from functools import cached_property, lru_cache
+from itertools import chain
 
 from msgspec.structs import replace
 
@@ -162,13 +163,8 @@ class PoolTime:
         waiting = defaultdict[str, float](float)
         for route, requests in by_route.items():
             if any(map(_worker_stages, requests)):
-                stages = (
-                    stage
-                    for request in requests
-                    for stage in _in_pool(request, parks_for_jobs).stages
-                    if stage.phase is Phase.POOL
-                )
-                share = total_duration(stages) / total_duration(requests)
+                stages = (_pool_stages(request, parks_for_jobs) for request in requests)
+                share = total_duration(chain.from_iterable(stages)) / total_duration(requests)
                 waiting[route] = share * self._concurrency.get(route, 0.0)
         return waiting
 
@@ -204,11 +200,18 @@ def _jobs_of_handlers(table: StackTable, tasks: Sequence[TaskStack]) -> list[Tas
     return [task for task in jobs if task.traits.is_callback or root(task) not in single]
 
 
-def _worker_stages(request: Request) -> list[Stage]:
+@lru_cache(maxsize=MAX_DIVIDED_REQUESTS)
+def _worker_stages(request: Request) -> Sequence[Stage]:
     """Return the stages in which a thread that woke the event loop works for a request."""
     return [
         stage for stage in request.stages if stage.phase is Phase.WORKING and stage.work.thread_name
     ]
+
+
+@lru_cache(maxsize=2 * MAX_DIVIDED_REQUESTS)
+def _pool_stages(request: Request, parks_for_jobs: bool) -> Sequence[Stage]:
+    stages = _in_pool(request, parks_for_jobs).stages
+    return [stage for stage in stages if stage.phase is Phase.POOL]
 
 
 @lru_cache(maxsize=2 * MAX_DIVIDED_REQUESTS)

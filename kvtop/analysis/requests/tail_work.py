@@ -21,7 +21,7 @@ from msgspec import Struct
 
 from kvtop.analysis.outline.call_paths import call_path
 from kvtop.analysis.outline.tree import MIN_SHARE_OF_CHAIN
-from kvtop.analysis.requests.samples import MIN_SAMPLES, Samplers, ThreadSpan
+from kvtop.analysis.requests.samples import MIN_SAMPLES, Samplers
 from kvtop.analysis.requests.stages import Request
 from kvtop.analysis.wall_time.slices import Slice, microseconds_by_stack
 from kvtop.model.events import (
@@ -124,12 +124,12 @@ def _distinct_cpu_stacks(
 ) -> Mapping[int, int]:
     """Return the samples of the largest function that runs mainly during the stalls, or {}."""
     threads = {(piece.pid, piece.tid) for piece in slices if piece.channel is KernelState.RUNNING}
-    periods = [ThreadSpan(*thread, *period) for thread in threads for period in stalls.periods]
+    periods = [(*thread, *period) for thread in threads for period in stalls.periods]
     source = samplers.best_for_cpu_time(periods)
     if source is samplers.wall_clock:
         return {}  # Those samples would show the threads that the stalls hold up.
     during = source.during(periods)
-    otherwise = source.during(ThreadSpan(*thread, start, end) for thread in threads) - during
+    otherwise = source.during((*thread, start, end) for thread in threads) - during
     inside, outside = (_by_function(table, counts) for counts in (during, otherwise))
     odds = stalls.seconds / (end - start - stalls.seconds)
     distinct = (f for f in inside if inside[f] >= MIN_TIMES_USUAL_RATE * odds * outside[f])
