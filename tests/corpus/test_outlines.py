@@ -21,6 +21,7 @@ from kvtop.config.settings import Config
 from kvtop.diagnosis.kinds import new_diagnosis_updater
 from kvtop.diagnosis.wording.outline import OutlineWriter
 from kvtop.formats.recording.reader import Recording
+from kvtop.model.profile.code_origin import is_dispatcher
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.model import Profile
 from kvtop.model.profile.scope import WHOLE_RUN, Scope
@@ -80,20 +81,20 @@ async def test_every_output_has_the_same_outline(case: str) -> None:
 
 
 def rows_below(callers: list[Frame], profile: Profile) -> list[tuple[str, str, str]]:
-    """Return the rows of a profile's outline, with some callers above each of its stacks."""
+    """Return the rows of a profile's outline, with some callers above each of its stacks.
+
+    They go below the entry point of a thread or an event loop, whose own callers are not shown.
+    """
     table = profile.table
     above = [table.intern(frame) for frame in callers]
-    portions = [
-        Portion(count, table.stack_id([*above, *table.frames(stack)]))
-        for stack, count in profile.counts.items()
-    ]
+    portions = []
+    for stack, count in profile.counts.items():
+        frames = table.frames(stack)
+        starts = (n + 1 for n, frame in enumerate(table.resolved(stack)) if is_dispatcher(frame))
+        start = max(starts, default=0)
+        portions.append(Portion(count, table.stack_id([*frames[:start], *above, *frames[start:]])))
     rows = OutlineWriter(outline_of(table, portions), lambda function, _: function).rows("CPU")
     return [(row.amount, row.branch, row.text) for row in rows]
-
-
-NAMES_A_CALLER = pytest.mark.xfail(
-    reason="a row without application code begins with the last of these callers", strict=True
-)
 
 
 @pytest.mark.parametrize(
@@ -101,12 +102,17 @@ NAMES_A_CALLER = pytest.mark.xfail(
     [
         "python-package",
         "leaderboard",
-        pytest.param("ok-django", marks=NAMES_A_CALLER),
+        "ok-django",
         "demo-hotspot",
     ],
 )
 @pytest.mark.parametrize("is_own", [False, True], ids=["framework", "application"])
-def test_callers_that_only_pass_the_time_on_change_no_row(case: str, is_own: bool) -> None:
+def test_callers_that_only_pass_the_time_on_change_no_row(
+    case: str, is_own: bool, request: pytest.FixtureRequest
+) -> None:
+    if is_own and case == "ok-django":
+        reason = "the last caller is blamed for the framework's time outside of the view"
+        request.applymarker(pytest.mark.xfail(reason=reason, strict=True))
     profile = profile_of(Recording.open(RECORDINGS / f"{case}.kvtop").load_state())
     names = [f"layer_{number}" for number in range(10)]
     layers = [app(name) if is_own else package(name, "onion/layers.py") for name in names]
