@@ -162,7 +162,7 @@ def outline_of_row(table: StackTable, row: Row, min_times: Times) -> TimedPart:
         tree_of(
             TimeCategory(reason.state, ReasonOfRow(row, reason)), reason.times, _places_of(reason)
         )
-        for reason in row.reasons
+        for reason in row.distinct_reasons
         if any(reason.times) and row.has_part_for(reason)
     )
     return replace(whole, children=tuple(inside))
@@ -325,7 +325,7 @@ def _state_of(row: Row) -> ThreadState:
 def _portions_of_reasons(row: Row, is_tail: bool) -> list[Portion]:
     """Return portions for what the awaited thread did during a latency row, by stack."""
     portions = []
-    for reason in row.reasons:
+    for reason in row.distinct_reasons:
         category = TimeCategory(reason.state, ReasonOfRow(row, reason))
         portions += spread_over(_places_of(reason), reason.times.of(is_tail), category)
     return portions
