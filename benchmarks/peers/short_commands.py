@@ -16,7 +16,7 @@ from benchmarks.tables import Line
 from benchmarks.terminal_run import KVTOP
 from kvtop.util.http_client import HttpConnection
 from kvtop.workload.clerk.clerk import Clerk, Cluster
-from kvtop.workload.rpc.peers import NodeAddress
+from kvtop.workload.rpc.addresses import NodeAddress
 from kvtop.workload.supervisor.protocol import Start
 from kvtop.workload.supervisor.temporary_cluster import TemporaryCluster
 

@@ -22,7 +22,6 @@ from kvtop.linux.output_files import (
     write_file,
     write_new_file,
 )
-from kvtop.linux.terminal import is_background_job
 from kvtop.util import ascii_fallback
 from kvtop.util.formatting import plural
 from kvtop.util.resources import explain_write_error
@@ -227,6 +226,8 @@ def show_status(text: str) -> None:
     Pass "" to erase the line before printing anything else. In a background job this function does
     nothing, because the line then belongs to the shell.
     """
+    from kvtop.linux.terminal import is_background_job  # Short commands must not wait for this.
+
     if not is_background_job(2):
         print(f"\r\x1b[K{text}", end="", file=sys.stderr, flush=True)
 

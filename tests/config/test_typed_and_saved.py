@@ -13,7 +13,7 @@ from kvtop.config.settings import OPTIONS, UsageError, read_options
 from kvtop.config.values import InvalidValue, processes, storage_size, time_offset
 from kvtop.fleet.clickhouse.client import PASSWORD_FILE_VARIABLE, Login
 from kvtop.util.text_files import MAX_SETTINGS_BYTES
-from kvtop.workload.rpc.peers import NodeAddress
+from kvtop.workload.rpc.addresses import NodeAddress
 from kvtop.workload.supervisor.cluster_config import ConfigError, load_config
 
 OPTIONS_BY_NAME = {option.name: option for option in OPTIONS}

@@ -21,7 +21,7 @@ from kvtop.util.async_tasks import cancel
 from kvtop.workload.clerk.clerk import ATTEMPT_SECONDS
 from kvtop.workload.node.kvserver import Options
 from kvtop.workload.node.main import Node
-from kvtop.workload.rpc.peers import NodeAddress
+from kvtop.workload.rpc.addresses import NodeAddress
 from tests.sim.runner import Failure
 from tests.sim.virtual_loop import VirtualLoop
 from tests.torture.clients import ImpatientReader, RecordingClient

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from typing import ClassVar, Protocol
 
 from kvtop.workload.clerk.clerk import Clerk, ClerkError, Cluster
-from kvtop.workload.rpc.peers import NodeAddress
+from kvtop.workload.rpc.addresses import NodeAddress
 from tests.torture.cluster import TortureCluster
 from tests.torture.linearizability import Operation, OpKind, Result, State
 from tests.torture.redis_connection import RedisConnection

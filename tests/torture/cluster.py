@@ -15,7 +15,7 @@ from itertools import permutations
 from pathlib import Path
 
 from kvtop.util.async_tasks import cancel, first_completed
-from kvtop.workload.rpc.peers import NodeAddress
+from kvtop.workload.rpc.addresses import NodeAddress
 from kvtop.workload.storage.wal import batch_size, encode_batch
 from kvtop.workload.supervisor.plan import free_ports
 from kvtop.workload.supervisor.protocol import Tune, to_json

@@ -13,7 +13,7 @@ from typing import NoReturn
 
 from kvtop.workload.clerk.clerk import OutcomeUnknown, Refused
 from kvtop.workload.resp.types import array, bulk
-from kvtop.workload.rpc.peers import NodeAddress, parse_address
+from kvtop.workload.rpc.addresses import NodeAddress, parse_address
 
 _TIMEOUT_SECONDS = 3.0
 _RETRY_SECONDS = 0.02

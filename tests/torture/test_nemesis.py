@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from kvtop.workload.clerk.clerk import OutcomeUnknown, Refused
-from kvtop.workload.rpc.peers import NodeAddress
+from kvtop.workload.rpc.addresses import NodeAddress
 from tests.torture.nemesis import Nemesis
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.workload.rpc.peers import NodeAddress
+from kvtop.workload.rpc.addresses import NodeAddress
 from tests.torture.cluster import LinkProxy
 from tests.torture.main import scratch_directory
 

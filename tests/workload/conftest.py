@@ -11,7 +11,7 @@ import redis.asyncio
 from kvtop.workload.clerk.clerk import Clerk, Cluster
 from kvtop.workload.node.kvserver import Options
 from kvtop.workload.node.main import Node
-from kvtop.workload.rpc.peers import NodeAddress
+from kvtop.workload.rpc.addresses import NodeAddress
 from kvtop.workload.supervisor.plan import free_ports
 from tests.collectors.helpers import until
 

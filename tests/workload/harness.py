@@ -12,7 +12,7 @@ from typing import TypeVar
 from kvtop.linux.procfs import process_exists
 from kvtop.util.http_client import HttpError
 from kvtop.workload.clerk.clerk import Cluster
-from kvtop.workload.rpc.peers import NodeAddress
+from kvtop.workload.rpc.addresses import NodeAddress
 from kvtop.workload.status import NodeReport
 from kvtop.workload.supervisor.protocol import (
     Command,

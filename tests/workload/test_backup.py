@@ -15,7 +15,7 @@ from kvtop.workload.clerk.clerk import Clerk, Cluster, DeadlinePassed
 from kvtop.workload.node.backups import CHUNK_BYTES
 from kvtop.workload.node.main import Node
 from kvtop.workload.node.state_machine import StateMachine
-from kvtop.workload.rpc.peers import NodeAddress
+from kvtop.workload.rpc.addresses import NodeAddress
 from kvtop.workload.storage.backup import restore, write_backup
 from kvtop.workload.storage.directory import Identity
 from kvtop.workload.storage.snapshots import open_snapshot

@@ -18,7 +18,7 @@ import pytest
 from kvtop.cli.main import command_parser, main
 from kvtop.commands.store.endpoints import find_cluster
 from kvtop.workload.node.main import Node
-from kvtop.workload.rpc.peers import NodeAddress
+from kvtop.workload.rpc.addresses import NodeAddress
 from kvtop.workload.supervisor.plan import free_ports
 from tests.collectors.helpers import installed
 from tests.workload.harness import PATIENCE, wait_all_gone

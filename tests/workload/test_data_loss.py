@@ -15,8 +15,8 @@ from kvtop.workload.clerk.clerk import Clerk, Cluster, DeadlinePassed, Refused
 from kvtop.workload.node.kvserver import KvServer, Options
 from kvtop.workload.node.main import Node
 from kvtop.workload.node.state_machine import StateMachine
+from kvtop.workload.rpc.addresses import NodeAddress
 from kvtop.workload.rpc.kv_pb2 import Change
-from kvtop.workload.rpc.peers import NodeAddress
 from kvtop.workload.storage.backup import restore, write_backup
 from kvtop.workload.storage.directory import Identity
 from kvtop.workload.storage.snapshots import open_snapshot

@@ -13,10 +13,10 @@ from kvtop.workload.clerk.clerk import Clerk, Cluster, DeadlinePassed, OutcomeUn
 from kvtop.workload.node.main import Node
 from kvtop.workload.node.state_machine import StateMachine
 from kvtop.workload.rpc import kv_pb2 as kv
+from kvtop.workload.rpc.addresses import NodeAddress
 from kvtop.workload.rpc.channel import CallFailed, Channel, ConnectionLost
 from kvtop.workload.rpc.envelope_pb2 import BAD_REQUEST, Reply, Request
 from kvtop.workload.rpc.frames import FrameReader, pack_frame
-from kvtop.workload.rpc.peers import NodeAddress
 from kvtop.workload.rpc.provider import Provider
 from kvtop.workload.rpc.results import parse_result
 from tests.workload.harness import PATIENCE

@@ -17,8 +17,9 @@ import redis.asyncio
 
 from kvtop.util.process import raise_open_file_limit
 from kvtop.workload.clerk.clerk import Clerk, Cluster, Refused
+from kvtop.workload.rpc.addresses import NodeAddress, members
 from kvtop.workload.rpc.channel import Channel
-from kvtop.workload.rpc.peers import ANNOUNCE, NodeAddress, members
+from kvtop.workload.rpc.peers import ANNOUNCE
 from kvtop.workload.supervisor.plan import free_ports
 from tests.workload.harness import PATIENCE
 

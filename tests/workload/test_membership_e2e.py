@@ -15,8 +15,8 @@ import pytest
 
 from kvtop.util.http_client import HttpError
 from kvtop.workload.clerk.clerk import Clerk, Cluster, OutcomeUnknown, Refused
+from kvtop.workload.rpc.addresses import NodeAddress
 from kvtop.workload.rpc.kv_pb2 import Change
-from kvtop.workload.rpc.peers import NodeAddress
 from kvtop.workload.status import NodeReport
 from kvtop.workload.supervisor.plan import free_ports
 from tests.workload.fetch_status import fetch_status

@@ -13,11 +13,12 @@ import pytest
 
 from kvtop.workload.node.kvserver import Options
 from kvtop.workload.node.main import Node
+from kvtop.workload.rpc.addresses import NodeAddress
 from kvtop.workload.rpc.channel import Channel
 from kvtop.workload.rpc.envelope_pb2 import Request
 from kvtop.workload.rpc.frames import VERSION_PREFIX, pack_frame
 from kvtop.workload.rpc.owner import peer_user
-from kvtop.workload.rpc.peers import ANNOUNCE, NodeAddress
+from kvtop.workload.rpc.peers import ANNOUNCE
 from kvtop.workload.rpc.secret import HELLO, NONCE_SIZE
 from tests.collectors.helpers import until
 from tests.environment import NOBODY, OTHER_USER, Feature, needs

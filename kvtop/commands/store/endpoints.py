@@ -12,7 +12,7 @@ from kvtop.config.errors import UsageError
 from kvtop.config.values import InvalidValue, user_path
 from kvtop.util.sanitize import safe_text
 from kvtop.workload.clerk.clerk import discover
-from kvtop.workload.rpc.peers import NodeAddress, parse_address, read_addresses
+from kvtop.workload.rpc.addresses import NodeAddress, parse_address, read_addresses
 from kvtop.workload.supervisor.cluster_config import ClusterConfig, ConfigError, load_config
 
 VARIABLE = "KVTOP_TARGET"

@@ -21,8 +21,8 @@ from kvtop.util.formatting import duration_text
 from kvtop.util.sanitize import safe_text
 from kvtop.workload.clerk.clerk import Clerk, ClerkError, Cluster, discover, fetch_report
 from kvtop.workload.node.limits import MAX_KEY_BYTES, SIZE_LIMITS
+from kvtop.workload.rpc.addresses import NodeAddress, read_addresses
 from kvtop.workload.rpc.kv_pb2 import Change
-from kvtop.workload.rpc.peers import NodeAddress, read_addresses
 from kvtop.workload.status import NodeReport
 
 Addresses = dict[int, NodeAddress]

@@ -22,7 +22,7 @@ from kvtop.util.signals import not_ignored, stop_ignoring
 from kvtop.workload.clerk.clerk import ClerkError, discover, fetch_report
 from kvtop.workload.raft.membership import refuse_removed
 from kvtop.workload.raft.types import ChangeRefused
-from kvtop.workload.rpc.peers import NodeAddress, read_addresses
+from kvtop.workload.rpc.addresses import NodeAddress, read_addresses
 from kvtop.workload.status import NodeReport
 from kvtop.workload.storage.backup import check_can_restore, restore
 from kvtop.workload.storage.directory import (

@@ -17,7 +17,7 @@ from kvtop.util.sanitize import safe_text
 from kvtop.workload.clerk.clerk import ClerkError
 from kvtop.workload.clerk.load import Mix
 from kvtop.workload.clerk.stress_worker import StressFailed, run_load
-from kvtop.workload.rpc.peers import NodeAddress
+from kvtop.workload.rpc.addresses import NodeAddress
 from kvtop.workload.supervisor.protocol import Start
 from kvtop.workload.supervisor.temporary_cluster import ClusterError, TemporaryCluster
 

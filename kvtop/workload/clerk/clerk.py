@@ -22,8 +22,8 @@ from msgspec import Struct
 from kvtop.util.async_tasks import cancel
 from kvtop.workload.node.limits import MAX_COMMAND_BYTES, SIZE_LIMITS
 from kvtop.workload.rpc import kv_pb2 as kv
+from kvtop.workload.rpc.addresses import NodeAddress, read_addresses
 from kvtop.workload.rpc.channel import CallFailed, Channel, DeadlineExceeded, NotConnected, RpcError
-from kvtop.workload.rpc.peers import NodeAddress, read_addresses
 from kvtop.workload.rpc.results import EXECUTED_STATUSES, parse_result
 from kvtop.workload.status import NodeReport
 

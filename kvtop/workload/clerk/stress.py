@@ -32,7 +32,7 @@ from kvtop.workload.clerk.clerk import (
 )
 from kvtop.workload.clerk.load import Client, Load, Mix
 from kvtop.workload.etcd import api
-from kvtop.workload.rpc.peers import NodeAddress, parse_peers
+from kvtop.workload.rpc.addresses import NodeAddress, parse_peers
 from kvtop.workload.supervisor.control import listen_for_commands
 from kvtop.workload.supervisor.protocol import MAX_BACKLOG_SECONDS, Command, SetLoad
 from kvtop.workload.tracing import RequestTracer, write_trace

@@ -32,7 +32,7 @@ from kvtop.util.histogram import Histogram
 from kvtop.util.process import die_with_parent, module_command
 from kvtop.workload.clerk.clerk import Clerk, ClerkError, Cluster
 from kvtop.workload.clerk.load import Load, Mix, split_evenly
-from kvtop.workload.rpc.peers import NodeAddress
+from kvtop.workload.rpc.addresses import NodeAddress
 
 _QUANTILES = {"p50": 0.5, "p90": 0.9, "p99": 0.99, "p99.9": 0.999, "p99.99": 0.9999}
 _CONNECT_DEADLINE_SECONDS = 10.0

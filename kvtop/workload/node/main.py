@@ -32,7 +32,7 @@ from kvtop.workload.raft.core import Raft
 from kvtop.workload.raft.types import RaftRole
 from kvtop.workload.resp.commands import RespCommands
 from kvtop.workload.resp.server import RespServer
-from kvtop.workload.rpc.peers import NodeAddress, parse_address, parse_peers
+from kvtop.workload.rpc.addresses import NodeAddress, parse_address, parse_peers
 from kvtop.workload.rpc.provider import MAX_CONNECTIONS, Provider
 from kvtop.workload.rpc.secret import SECRET_VARIABLE
 from kvtop.workload.status import UNPROVEN, NodeReport, node_name

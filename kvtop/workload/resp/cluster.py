@@ -11,7 +11,7 @@ import binascii
 from collections.abc import Mapping
 
 from kvtop.workload.resp.types import CommandKind, CommandSpec, array, bulk, integer
-from kvtop.workload.rpc.peers import NodeAddress
+from kvtop.workload.rpc.addresses import NodeAddress
 
 SLOT_COUNT = 16384
 

@@ -26,7 +26,7 @@ from kvtop.workload.resp.types import (
 )
 from kvtop.workload.resp.writes import WRITE_COMMANDS, WriteCommand
 from kvtop.workload.rpc import kv_pb2 as kv
-from kvtop.workload.rpc.peers import NodeAddress
+from kvtop.workload.rpc.addresses import NodeAddress
 from kvtop.workload.rpc.results import EXECUTED_STATUSES
 from kvtop.workload.status import NodeReport
 

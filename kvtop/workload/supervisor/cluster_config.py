@@ -16,7 +16,7 @@ from typing import Any
 from msgspec import Struct
 
 from kvtop.util.text_files import parse_toml_text, read_settings
-from kvtop.workload.rpc.peers import NodeAddress
+from kvtop.workload.rpc.addresses import NodeAddress
 
 MAX_NODE_ID = 9999
 _MAX_PORT = 65535

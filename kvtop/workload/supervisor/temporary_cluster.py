@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import IO
 
 from kvtop.util.process import module_command
-from kvtop.workload.rpc.peers import NodeAddress
+from kvtop.workload.rpc.addresses import NodeAddress
 from kvtop.workload.supervisor.protocol import (
     Command,
     Error,

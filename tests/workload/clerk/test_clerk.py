@@ -22,7 +22,7 @@ from kvtop.workload.node.main import Node
 from kvtop.workload.node.service import MAX_SCAN_PAIRS
 from kvtop.workload.node.state_machine import MAX_SESSIONS
 from kvtop.workload.rpc import kv_pb2 as kv
-from kvtop.workload.rpc.peers import NodeAddress
+from kvtop.workload.rpc.addresses import NodeAddress
 from kvtop.workload.rpc.provider import PendingCall, Provider
 from tests.workload.conftest import start_node
 

@@ -8,7 +8,7 @@ import pytest
 
 from kvtop.workload.node.kvserver import KvServer, Options
 from kvtop.workload.raft.types import RaftMessage, RaftRole
-from kvtop.workload.rpc.peers import NodeAddress
+from kvtop.workload.rpc.addresses import NodeAddress
 from kvtop.workload.supervisor.plan import free_ports
 from tests.workload.conftest import leader_of, started
 

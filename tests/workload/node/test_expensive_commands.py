@@ -17,8 +17,8 @@ from kvtop.workload.node.limits import MAX_VALUE_BYTES
 from kvtop.workload.node.main import Node
 from kvtop.workload.node.state_machine import StateMachine
 from kvtop.workload.rpc import kv_pb2 as kv
+from kvtop.workload.rpc.addresses import NodeAddress
 from kvtop.workload.rpc.flow import MAX_LARGE_RESPONSES, MAX_PARTIAL_REQUEST_BYTES, FlowControlled
-from kvtop.workload.rpc.peers import NodeAddress
 from kvtop.workload.supervisor.plan import free_ports
 from tests.collectors.helpers import until
 from tests.workload.conftest import leader_of, started

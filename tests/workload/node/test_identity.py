@@ -11,7 +11,7 @@ from kvtop.cli.main import main
 from kvtop.workload.clerk.clerk import Clerk, Cluster, discover
 from kvtop.workload.node.kvserver import Options
 from kvtop.workload.node.main import Node
-from kvtop.workload.rpc.peers import NodeAddress
+from kvtop.workload.rpc.addresses import NodeAddress
 from kvtop.workload.storage.directory import Identity, read_identity, save_identity
 from kvtop.workload.supervisor.plan import free_ports
 from tests.collectors.helpers import until

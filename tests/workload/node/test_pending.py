@@ -9,8 +9,8 @@ from kvtop.workload.node.kvserver import MAX_PENDING_WRITE_BYTES
 from kvtop.workload.node.limits import MAX_VALUE_BYTES
 from kvtop.workload.node.main import Node
 from kvtop.workload.node.pending import Proposal, ProposalQueue
+from kvtop.workload.rpc.addresses import NodeAddress
 from kvtop.workload.rpc.kv_pb2 import OVERLOADED, SET, Command, Result
-from kvtop.workload.rpc.peers import NodeAddress
 from tests.workload.conftest import leader_of
 
 

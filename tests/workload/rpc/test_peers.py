@@ -10,14 +10,8 @@ import pytest
 
 from kvtop.workload.raft.entries import EntryCodec
 from kvtop.workload.raft.types import AppendEntries, Entry, EntryKind, Heartbeat, RaftMessage
-from kvtop.workload.rpc.peers import (
-    MAX_NODES,
-    RAFT_MESSAGE,
-    NodeAddress,
-    Peers,
-    members,
-    read_addresses,
-)
+from kvtop.workload.rpc.addresses import NodeAddress, members, read_addresses
+from kvtop.workload.rpc.peers import MAX_NODES, RAFT_MESSAGE, Peers
 from kvtop.workload.rpc.raft_messages import MessageCodec
 from tests.collectors.helpers import until
 

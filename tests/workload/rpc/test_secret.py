@@ -12,10 +12,10 @@ import pytest
 
 from kvtop.workload.node.kvserver import Options
 from kvtop.workload.node.main import Node
+from kvtop.workload.rpc.addresses import NodeAddress
 from kvtop.workload.rpc.channel import CallFailed, Channel
 from kvtop.workload.rpc.envelope_pb2 import Request
 from kvtop.workload.rpc.frames import pack_frame
-from kvtop.workload.rpc.peers import NodeAddress
 from kvtop.workload.rpc.provider import PendingCall, Provider
 from kvtop.workload.rpc.secret import HELLO, NONCE_SIZE, PROVE
 from tests.collectors.helpers import until

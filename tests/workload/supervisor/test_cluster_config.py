@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.workload.rpc.peers import NodeAddress
+from kvtop.workload.rpc.addresses import NodeAddress
 from kvtop.workload.supervisor.cluster_config import ConfigError, load_config
 
 CLASSIC = """\
