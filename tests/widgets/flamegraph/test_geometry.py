@@ -10,6 +10,7 @@ import pytest
 from textual.pilot import Pilot
 
 from kvtop.model.profile.stacks import StackTable
+from kvtop.model.profile.tree import ROOT
 from kvtop.widgets.dialogs import compile_pattern
 from kvtop.widgets.flamegraph.widget import Flamegraph
 from tests.widgets.app import WidgetApp
@@ -114,6 +115,14 @@ async def test_the_heaviest_stack_ends_where_the_time_is() -> None:
 async def test_a_long_heaviest_stack_loses_its_outer_frames() -> None:
     async with showing({tuple(f"level{depth}" for depth in range(15)): 30}) as (graph, _):
         assert re.fullmatch(r"100.0% … › level\d .* › level14", footer(graph))
+
+
+async def test_a_heaviest_stack_of_20_000_frames_is_listed() -> None:
+    async with showing({("even", "odd") * 10_000: 30}) as (graph, _):
+        graph.state.select(ROOT)
+        graph.redraw()
+
+        assert re.fullmatch(r"100.0% … › .* › even › odd", footer(graph))
 
 
 @pytest.mark.parametrize("depth", [2, 30])
