@@ -201,7 +201,7 @@ def test_a_snapshot_has_no_rows_for_a_script_that_only_calls_main(
     assert sum(inner.values()) == sum(counts.values())
 
 
-@pytest.mark.parametrize(("layers", "rows"), [(5, 6), (25, 1)])
+@pytest.mark.parametrize(("layers", "rows"), [(5, 6), (25, 1), (20_000, 20_001)])
 def test_a_snapshot_hides_middleware_that_pushes_the_view_off_the_screen(
     layers: int, rows: int
 ) -> None:
