@@ -33,6 +33,8 @@ from kvtop.util.sanitize import safe_text
 Groups = Mapping[str, Mapping[int, int]]
 """Stack counts by group name. An ungrouped profile has a single group named ''."""
 ROOT = 0
+_FRAMES_PER_JOIN = 1 << 16
+"""`str.join` first makes a list of its pieces, which is four times as large as the result."""
 
 ROOT_FRAME = Frame("all", "", FrameKind.GROUP)
 NAME_ORDER = attrgetter("symbol", "object", "file", "line", "kind", "is_inlined", "is_one_liner")
@@ -131,7 +133,10 @@ def call_tree(groups: Groups, table: StackTable, reverse: bool = False) -> CallT
     character_by_id = [""] * (max(frames_by_id, default=0) + 1)
     for frame_id, frame in frames_by_id.items():
         character_by_id[frame_id] = characters[frame]
-    encoded = "".join(map(character_by_id.__getitem__, frame_ids))
+    encoded = "".join(
+        "".join(map(character_by_id.__getitem__, frame_ids[start : start + _FRAMES_PER_JOIN]))
+        for start in range(0, len(frame_ids), _FRAMES_PER_JOIN)
+    )
 
     bytes_per_frame = frame_ids.itemsize
     del frame_ids
