@@ -110,8 +110,8 @@ TRACE_VIEWS = ("syscalls", "locks", "disk", "memory")
 
 
 def trace_views(text: str) -> tuple[str, ...]:
-    """Parse a comma-separated list of `TRACE_VIEWS`, in which ``all`` stands for each of them."""
-    names = {choice(*TRACE_VIEWS, "all")(name.strip()) for name in text.split(",")}
+    """Parse a list of `TRACE_VIEWS`, which may be empty. ``all`` stands for each of them."""
+    names = set(map(choice(*TRACE_VIEWS, "all"), text.replace(",", " ").split()))
     return tuple(name for name in TRACE_VIEWS if name in names or "all" in names)
 
 

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from kvtop.cli.main import main
-from kvtop.config.values import TRACE_VIEWS
+from kvtop.config.values import TRACE_VIEWS, trace_views
 from kvtop.model.events.trace import TRACE_NAMES
 from kvtop.report.schemas import REPORT
 from tests.collectors.helpers import kvtop
@@ -29,6 +29,24 @@ subprocess.run([sys.executable, "-c", "import os; [os.getsid(0) for _ in range(2
 
 def test_the_option_accepts_every_view_that_has_a_collector() -> None:
     assert tuple(TRACE_NAMES) == TRACE_VIEWS
+
+
+@pytest.mark.parametrize(
+    ("text", "views"), [("", ()), ("locks,", ("locks",)), ("disk locks,disk", ("locks", "disk"))]
+)
+def test_a_list_of_views_may_be_empty_or_have_spaces(text, views) -> None:
+    assert trace_views(text) == views
+
+
+@pytest.mark.live
+@needs(TRACEPOINTS)
+def test_the_whole_machine_takes_only_the_disks_from_the_default_views(monkeypatch) -> None:
+    monkeypatch.setenv("KVTOP_TRACE", "syscalls,disk")
+
+    report = parse_valid(REPORT, kvtop("-a", "--once", "--json", "--duration=1").stdout)
+
+    assert "block_io" in report["collectors"]
+    assert "syscalls" not in report["collectors"]
 
 
 @pytest.mark.live

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.config.settings import Config
+from kvtop.linux.procfs import can_be_sampled
 from kvtop.model.events import Target
 from kvtop.model.events.trace import TRACE_NAMES, TraceView
 from kvtop.model.state.run_state import RunState
@@ -31,7 +32,9 @@ class TraceViews:
         self._perf = perf
         self._trace: OnDemand[TraceCollector | MemoryAccesses] = OnDemand(tasks.launch)
         self._tasks = tasks
-        self._requested_views = [TRACE_NAMES[name] for name in config.trace]
+        self._requested_views = [
+            TRACE_NAMES[name] for name in config.trace if name == "disk" or not config.all
+        ]
         self._requested: list[TraceCollector | MemoryAccesses] | None = None
         """The collectors that ``--trace`` asks for, or None until they are launched."""
 
@@ -50,7 +53,12 @@ class TraceViews:
 
     async def wait_until_settled(self, within: float) -> None:
         """Wait up to ``within`` seconds until the views of ``--trace`` record, or have failed."""
-        await asyncio.gather(*(set_within(one.settled, within) for one in self._requested or ()))
+        # Without a live target, only the view of the disks starts to record.
+        has_target = any(map(can_be_sampled, self._state.target_pids))
+        starting = [
+            one for one in self._requested or () if has_target or one.name == TraceView.BLOCK_IO
+        ]
+        await asyncio.gather(*(set_within(one.settled, within) for one in starting))
 
     def start_window(self) -> None:
         """Let the tables of ``--trace`` begin now, when the target starts."""
