@@ -106,6 +106,8 @@ def test_without_a_terminal_it_suggests_batch_mode() -> None:
             "must end in .html, .json, .md, .svg, .txt",
         ),
         (["flame", "x.kvtop", "-o", "x.sgv"], ".pb.gz, or add --format"),
+        (["--once", "-a", "--trace", "syscalls"], "only --trace disk applies"),
+        (["kv", "get", "a", "--target", "http://127.0.0.1:7000"], "is not HOST:PORT"),
         (["reprot", "x.kvtop"], "did you mean report?"),
         (["python3", "a b.py"], "kvtop -- python3 'a b.py'"),
         (

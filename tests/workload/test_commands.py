@@ -92,6 +92,8 @@ async def test_kv_reads_and_writes(node: Node) -> None:
     code, out, err = await _run(*target, "get", "a")
     assert (code, out) == (1, "")
     assert "no key 'a'" in err
+    assert await _run(*target, "put", "dashes", "--", "--") == (0, "", "")
+    assert await _run(*target, "get", "dashes") == (0, "--", "")
 
 
 @pytest.mark.parametrize(

@@ -37,7 +37,7 @@ def read_addresses(message: Members) -> dict[int, NodeAddress]:
 def parse_address(text: str) -> NodeAddress:
     """Parse ``HOST:PORT``. An IPv6 host may be in brackets. Raises ValueError."""
     host, _, port = text.rpartition(":")
-    if not host or not _is_decimal(port) or int(port) > _MAX_PORT:
+    if not host or "/" in host or not _is_decimal(port) or int(port) > _MAX_PORT:
         raise ValueError(f"{text!r} is not HOST:PORT")
     return NodeAddress(host.strip("[]"), int(port))
 
