@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import zlib
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from statistics import fmean
@@ -60,6 +61,8 @@ def read_results(path: Path) -> Results:
         raise UsageError(f"cannot read {path}: {error.strerror or error}.") from error
     except (ValueError, KeyError, TypeError, AttributeError, EOFError, OverflowError) as error:
         raise UsageError(f"{path} is not a pyperf result.") from error
+    except zlib.error as error:
+        raise UsageError(f"cannot read {path}: its gzip data is damaged.") from error
 
 
 def results_of(suite: pyperf.BenchmarkSuite) -> Results:

@@ -21,7 +21,14 @@ from kvtop import __version__
 from kvtop.cli.file_guard import OutputFile, check_outputs
 from kvtop.commands.store.bench.benchmark import Suite
 from kvtop.commands.store.bench.latencies import LatencyHook
-from kvtop.linux.output_files import open_own_file, write_file, write_new_file
+from kvtop.config.errors import UsageError
+from kvtop.linux.output_files import (
+    check_can_replace,
+    is_stream,
+    open_own_file,
+    write_file,
+    write_new_file,
+)
 from kvtop.util.formatting import plural
 from kvtop.util.process import die_with_parent
 
@@ -33,7 +40,7 @@ def measure(
 
     pyperf also calls this in each of its worker processes. There it measures one benchmark, sends
     the result to the parent, and returns None. Raises RuntimeError if a worker fails, UsageError
-    if a result would overwrite ``baseline``, and SystemExit for an invalid option.
+    if a result cannot be saved or would overwrite ``baseline``, and SystemExit for a bad option.
     """
     _, *program_args = suite.command
     runner = pyperf.Runner(
@@ -46,13 +53,20 @@ def measure(
         runner.argparser.usage = "kvtop bench NAME ... -- [pyperf options, see --help]"
     runner.argparser.prog = "kvtop bench"
     runner.argparser.set_defaults(inherit_environ=["TMPDIR"], hook=[LatencyHook.name])
-    if runner.parse_args(list(pyperf_options)).worker:
+    try:
+        runner.parse_args(list(pyperf_options))
+    except SystemExit as stop:
+        # pyperf refuses some options with exit code 1, which would look like a failed --fail-on.
+        raise SystemExit(2 if stop.code else 0) from None
+    if runner.args.worker:
         # Turn SIGTERM into an exception, so that files and clusters are cleaned up.
         signal.signal(signal.SIGTERM, signal.default_int_handler)
         die_with_parent(os.getppid(), signal.SIGTERM)
     paths = {"-o": runner.args.output, "--append": runner.args.append}
     outputs = [OutputFile(option, Path(path)) for option, path in paths.items() if path]
     check_outputs(outputs, [baseline] if baseline else [])
+    for output in outputs:
+        _require_writable(output.path)
     with _redirected(runner.args, "output"), _redirected(runner.args, "append"):
         results = []
         for number, name in enumerate(names, 1):
@@ -72,6 +86,15 @@ def measure(
                 )
             )
     return None if runner.args.worker else pyperf.BenchmarkSuite(results)
+
+
+def _require_writable(path: Path) -> None:
+    """Raise UsageError now if the results could not be saved after minutes of measuring."""
+    try:
+        if not is_stream(path):
+            check_can_replace(path)
+    except OSError as error:
+        raise UsageError(f"cannot write {path}: {error.strerror}.") from None
 
 
 @contextmanager

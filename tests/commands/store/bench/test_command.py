@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import re
 import subprocess
 import sys
@@ -98,6 +99,27 @@ def test_a_gate_refuses_a_benchmark_without_a_baseline(tmp_path: Path, capfd: Ca
     assert main(["bench", "cluster.write.8", "--baseline", str(before), "--fail-on", "5"]) == 2
 
     assert "the baseline lacks cluster.write.8" in capfd.readouterr().err
+
+
+def test_a_damaged_baseline_is_a_usage_error(tmp_path: Path, capfd: Capture) -> None:
+    (baseline := tmp_path / "before.json.gz").write_bytes(gzip.compress(b"{}")[:10] + b"\xff" * 20)
+
+    assert main(["bench", "--baseline", str(baseline)]) == 2
+
+    assert "its gzip data is damaged" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("name", "reason"), [("missing/now.json", "No such file"), ("old.json", "already exists")]
+)
+def test_an_unusable_output_is_refused_before_measuring(tmp_path: Path, name, reason) -> None:
+    fake_results(tmp_path / "old.json", {"write": 1.0})
+
+    result = bench("codec.frame", *QUICK, "-o", tmp_path / name)
+
+    assert result.returncode == 2
+    assert reason in result.stdout + result.stderr
+    assert "Mean" not in result.stdout
 
 
 def test_slower_than_allowed_fails(tmp_path: Path, capfd: Capture) -> None:
