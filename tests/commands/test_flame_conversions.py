@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -10,6 +11,7 @@ import pytest
 from kvtop.cli.main import main
 from kvtop.model.events import SampleBatch, StackSample
 from kvtop.model.profile.stacks import StackTable
+from tests.environment import needs_perf
 from tests.factories.recordings import STARTED, write
 
 
@@ -42,3 +44,34 @@ def test_time_range_selects_samples_of_a_recording(
     assert main(["flame", str(recording), *options, "-o", str(output)]) == 0
 
     assert output.read_text() == f"x;main;work {samples}\n"
+
+
+def test_diff_writes_each_of_several_outputs(tmp_path: Path) -> None:
+    (profile := tmp_path / "a.folded").write_text("a;b 3\n")
+    page, graph = tmp_path / "diff.html", tmp_path / "diff.svg"
+
+    assert main(["diff", str(profile), str(profile), "-o", str(page), "-o", str(graph)]) == 0
+
+    assert "<html" in page.read_text()
+    assert "<html" not in graph.read_text()
+
+
+def test_diff_says_that_a_recording_without_data_was_cut_off(tmp_path: Path, capfd) -> None:
+    recording = write(tmp_path / "a.kvtop", [], StackTable())
+    recording.write_bytes(recording.read_bytes()[:-10])
+
+    assert main(["diff", str(recording), str(recording)]) == 2
+
+    assert "has no data to compare. The recording was cut off" in capfd.readouterr().err
+
+
+@pytest.mark.live
+@needs_perf
+def test_the_counts_of_perf_stat_record_are_not_a_profile(tmp_path: Path, capfd) -> None:
+    counts = tmp_path / "perf.data"
+    events = "task-clock,page-faults"
+    subprocess.run(["perf", "stat", "record", "-e", events, "-o", counts, "true"], check=True)
+
+    assert main(["flame", str(counts), "--format", "folded"]) == 2
+
+    assert "perf stat record saves counts" in capfd.readouterr().err

@@ -89,7 +89,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add(
         "--full", action="store_true", help="show all metrics and routes, and in JSON all functions"
     )
-    add("-o", "--output", default=STDOUT, metavar="FILE", help="output file (default: stdout)")
+    add(
+        "-o",
+        "--output",
+        action="append",
+        metavar="FILE",
+        help="output file; repeatable (default: stdout)",
+    )
     add(
         "--fail-on",
         action="append",
@@ -143,11 +149,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 @with_input_limits
 def run(arguments: argparse.Namespace) -> int:
     """Write the comparison and return the gate's exit code. Raises UsageError for bad input."""
-    output_format = arguments.format or _format_from_suffix(arguments.output)
+    formats_by_path = {
+        path: arguments.format or _format_from_suffix(path) for path in arguments.output or [STDOUT]
+    }
     before, after = _split_paths(arguments.before), _split_paths(arguments.after)
     if STDIN in before and STDIN in after:
         raise UsageError("only one of the files can be standard input.")
-    check_conversion([arguments.output], [*before, *after])
+    check_conversion(formats_by_path, [*before, *after])
     try:
         conditions = [parse_condition(text) for text in arguments.fail_on]
     except ConditionError as error:
@@ -161,12 +169,13 @@ def run(arguments: argparse.Namespace) -> int:
         require_whole_runs(pair)
     comparison = compare(pair, conditions, arguments.confidence, arguments.by)
 
-    width = stdout_width() if arguments.output == STDOUT else MAX_WIDTH
-    text = _render(comparison, output_format, arguments.rows, arguments.full, width)
-    if arguments.output == STDOUT:
-        sys.stdout.write(text)
-    else:
-        write_output(arguments.output, text.encode())
+    for path, output_format in formats_by_path.items():
+        width = stdout_width() if path == STDOUT else MAX_WIDTH
+        text = _render(comparison, output_format, arguments.rows, arguments.full, width)
+        if path == STDOUT:
+            sys.stdout.write(text)
+        else:
+            write_output(path, text.encode())
     if comparison.status is GateStatus.INCONCLUSIVE:
         _explain_inconclusive(comparison)
     return comparison.status.exit_code

@@ -363,8 +363,11 @@ def _run_with_blocks(path: str, profile: Profile, state: RunState, selection: Se
     run_start, run_end = (start, end) if recording is None else recording.span
     start, run_start = start + selection.skip, run_start + selection.skip
     if max(start, run_start) >= min(end, run_end):
+        problem = f"{safe_text(path, 200)} has no data to compare"
+        if recording is not None and recording.warning:
+            raise UsageError(f"{problem}. {recording.warning}")
         advice = "reduce --skip" if selection.skip else "record for longer"
-        raise UsageError(f"{safe_text(path, 200)} has no data to compare; {advice}.")
+        raise UsageError(f"{problem}; {advice}.")
 
     reader = BlockReader(state, selection, profile.meta.event)
     ranges = list(pairwise(block_boundaries(start, end)))
