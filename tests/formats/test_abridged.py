@@ -278,3 +278,17 @@ def test_a_call_chain_that_is_longer_than_its_record_is_damage(tmp_path: Path) -
 
     with pytest.raises(ProfileError, match="damaged or truncated"):
         open_profile(str(path))
+
+
+def test_a_file_that_is_cut_in_its_first_sample_has_none(
+    reloads: list[Path], tmp_path: Path
+) -> None:
+    path = recorded(tmp_path, f"-g {CLOCK}", reloads)
+    data = path.read_bytes()
+    (position,) = struct.unpack_from("=Q", data, 40)  # where the data section begins
+    while (head := pipe.HEAD.unpack_from(data, position))[0] != pipe.SAMPLE:
+        position += head[2]
+    path.write_bytes(data[: position + 3 * pipe.HEAD.size])
+
+    with pytest.raises(ProfileError, match="damaged or truncated"):
+        open_profile(str(path))
