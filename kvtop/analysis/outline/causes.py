@@ -45,9 +45,8 @@ from kvtop.model.profile.stacks import StackTable
 
 def causes(outline: Outline) -> list[Part]:
     """Return the parts of an outline to blame, largest first; [] if the time is spread thinly."""
-    responsible = [
-        _responsible_for(cause, outline) for cause in _causes(outline.parts, outline.working)
-    ]
+    found = list(_causes(outline.parts, outline.working))
+    responsible = [_responsible_for(cause, found, outline) for cause in found]
     distinct = {(part.category, part.chain, part.weight): part for part in responsible}.values()
     return sorted(distinct, key=lambda part: part.weight, reverse=True)
 
@@ -71,7 +70,8 @@ def is_spread_out(outline: Outline) -> bool:
     if not any(part.stacks for part in outline.parts):
         return False
     rows = list(shown(outline.parts))  # A function can be in several rows of a route.
-    for end in {part.end for part in rows if part.stands_out} - {None}:
+    named = (part for part in rows if part.stands_out and not part.only_dispatches)
+    for end in {part.end for part in named} - {None}:
         if sum(part.weight for part in rows if part.end == end) > outline.total / 2:
             return False
     large = (part for part in walk(outline.parts) if part.weight > outline.total / 2)
@@ -111,10 +111,11 @@ def _causes(parts: Iterable[Part], working: float) -> Iterator[Part]:
             yield part
 
 
-def _responsible_for(cause: Part, outline: Outline) -> Part:
+def _responsible_for(cause: Part, all_causes: Iterable[Part], outline: Outline) -> Part:
     """Return ``cause``, or one of its callers if ``cause`` is only a helper function.
 
-    The outermost caller is never chosen, because it only shows how the program starts.
+    The outermost caller is never chosen, because it only shows how the program starts. Neither is a
+    caller that has most of its time in one of ``all_causes``, such as a wait for a lock.
     """
     if cause.function is None or cause.category != COMPUTING:
         return cause
@@ -122,6 +123,8 @@ def _responsible_for(cause: Part, outline: Outline) -> Part:
     large = (step for step in reversed(around[1:]) if step.weight > outline.working / 2)
     step = next((step for step in large if _can_be_named(step)), None)
     if step is None or cause.function.total_share * outline.total > step.weight / 2:
+        return cause
+    if any(other.weight > step.weight / 2 and _contains(step, other) for other in all_causes):
         return cause
     return replace(step, function=step.chain[-1]._replace(total_share=step.weight / outline.total))
 
