@@ -348,6 +348,11 @@ def _traced_entries(
                 if wait_sample.waits_on not in traced_objects
                 if wait_sample.state is state or wait_sample.state not in traced_states
             }
+            # A runtime's sampler skips a thread that has no stack, such as a PHP worker in accept.
+            # A brief call to a server must not take the time of those waits.
+            unsampled = seconds - sum(wait_samples.values())
+            if state is KernelState.OTHER and unsampled > 0:
+                _add_weights(wait_samples, {WaitSample(state, None, None): unsampled})
         elif not wait_samples:
             # No sample names this object, so use the samples whose object is unknown.
             wait_samples = index.without_object(state)

@@ -122,6 +122,9 @@ class StackFinder(Struct, dict=True):
             return same_object
         by_stack: defaultdict[WaitSample, float] = defaultdict(float)
         for wait_sample, seconds in self._index.of_state(state, waits_on).items():
+            # OTHER stands for unrelated calls, and a runtime has no stack between its requests.
+            if state is KernelState.OTHER and self.traits(wait_sample.stack).is_managed:
+                continue
             by_stack[WaitSample(None, None, wait_sample.stack)] += seconds
         for wait_sample, seconds in self._stateless_stacks.get(state, {}).items():
             by_stack[wait_sample] += seconds
