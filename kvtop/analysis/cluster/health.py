@@ -34,7 +34,7 @@ from kvtop.analysis.cluster.node_figures import RECENT_SECONDS, NodeFigures, hal
 from kvtop.analysis.cluster.node_troubles import CpuShortage, QuotaUse
 from kvtop.model.events import FROZEN, DiskSpace, Marker, MarkerKind, NodeState, NodeStatus, Role
 from kvtop.model.profile.scope import DEFAULT_WINDOW
-from kvtop.model.state.history import ClusterHistory
+from kvtop.model.state.history import ClusterHistory, RoleChange
 from kvtop.model.state.leadership import Election
 from kvtop.model.state.run_state import RunState
 from kvtop.model.state.sync_history import Sync
@@ -648,9 +648,26 @@ def _measure_lag(cluster: ClusterHistory, node: NodeStatus, leader: NodeStatus) 
     return Lag(leader.commit - node.commit, node.time - next(ahead_at, earlier), trend)
 
 
+def _rejoined_at(changes: Iterable[RoleChange]) -> float:
+    """Return the time of a node's last change of state or role, apart from brief candidacies.
+
+    A follower behind a slow link campaigns whenever a heartbeat is late, but has never been away.
+    """
+    *earlier, last = changes
+    for before in reversed(earlier):
+        is_unchanged = (before.state, before.partitioned) == (last.state, last.partitioned)
+        campaigns = (before.role, last.role) == (Role.FOLLOWER, Role.CANDIDATE)
+        gives_up = (before.role, last.role) == (Role.CANDIDATE, Role.FOLLOWER)
+        is_brief = last.time - before.time < MIN_TREND_SECONDS
+        if not (is_unchanged and (campaigns or (gives_up and is_brief))):
+            break
+        last = before
+    return last.time
+
+
 def _lag_trend(cluster: ClusterHistory, node: NodeStatus, leader: NodeStatus) -> LagTrend:
     """Return whether a follower is catching up, using only the time since it rejoined."""
-    since = max(node.time - MIN_LAG_SECONDS, cluster.role_history[node.name][-1].time)
+    since = max(node.time - MIN_LAG_SECONDS, _rejoined_at(cluster.role_history[node.name]))
     if node.time - since < MIN_TREND_SECONDS:
         return LagTrend.UNKNOWN
     progress, leader_progress = (

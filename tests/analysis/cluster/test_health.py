@@ -333,6 +333,19 @@ def test_a_lagging_follower_is_reported_with_its_trend(pace: int, trend: LagTren
     assert problem.lag.entries == cluster.commit - cluster.overrides["node1"]["commit"]
 
 
+@pytest.mark.parametrize("seconds_since", [0, 1])
+def test_a_slow_follower_that_campaigns_briefly_keeps_its_trend(seconds_since: float) -> None:
+    cluster = FakeCluster()
+    follow_at(cluster, ENTRIES_PER_POLL // 4, seconds=20)
+
+    cluster.overrides["node1"]["role"] = Role.CANDIDATE
+    cluster.run(POLL_SECONDS)
+    follow_at(cluster, ENTRIES_PER_POLL // 4, seconds=seconds_since)
+
+    (problem,) = cluster.health.problems
+    assert problem.lag is not None and problem.lag.trend is LagTrend.GROWING
+
+
 @pytest.mark.parametrize("pace", [0, 2 * ENTRIES_PER_POLL])
 def test_a_follower_whose_partition_was_just_healed_has_no_trend_yet(pace: int) -> None:
     cluster = FakeCluster()
