@@ -22,8 +22,8 @@ def range_text(range: TimeRange, wall_offset: float) -> str:
 
 def is_whole_run(state: RunState, scope: Scope) -> bool:
     """Return whether the scope's time range covers the entire run, and the run is over."""
-    start, end = scope.span(-inf, state.newest)
-    is_over = state.newest < end if scope.range else state.command_finished
+    start, _ = scope.span(-inf, state.newest)
+    is_over = state.newest < scope.range.end if scope.range else state.command_finished
     return start <= state.info.started and is_over
 
 
