@@ -77,23 +77,31 @@ class CauseNetwork(Struct, frozen=True, dict=True):
 
     @cached_property
     def largest_call(self) -> Row | None:
-        """The latency breakdown's row for the call that fetches the most bytes per request.
+        """The latency breakdown's row for the call that fetches the most bytes per request."""
+        return max(self._direct_calls, key=lambda row: row.call_bytes, default=None)
 
-        Only the program's direct calls count. If the cause is a call, only that call is considered.
-        Otherwise all calls of the slow requests are considered, because the cause may be the
-        parsing of a large response.
+    @cached_property
+    def _direct_calls(self) -> list[Row]:
+        """The rows of the program's own calls that may explain the cause.
+
+        If the cause is a call, that is the only one. Otherwise all calls of the slow requests
+        count, because the cause may be the parsing of a large response.
         """
-        route = self.route
-        if route is None or self.row is None:
-            return None
-        rows = [self.row] if self.row.hops else route.table.rows
-        calls = (row for row in rows if row.phase is Phase.CALLING and len(row.hops) == 1)
-        return max(calls, key=lambda row: row.call_bytes, default=None)
+        if self.route is None or self.row is None:
+            return []
+        rows = [self.row] if self.row.hops else self.route.table.rows
+        return [row for row in rows if row.phase is Phase.CALLING and len(row.hops) == 1]
 
     @cached_property
     def response_bytes(self) -> float:
-        """The bytes per request that the largest outgoing call fetches."""
-        return self.largest_call.call_bytes if self.largest_call else 0.0
+        """The bytes per request that are fetched from the server of `largest_call`.
+
+        One query can have several rows, because each connection names its prepared statements.
+        """
+        if self.largest_call is None:
+            return 0.0
+        server = self.largest_call.hops[0].server
+        return sum(row.call_bytes for row in self._direct_calls if row.hops[0].server == server)
 
     @cached_property
     def connections_per_second(self) -> float:

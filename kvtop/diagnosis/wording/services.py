@@ -39,5 +39,7 @@ def share_sentence(function: AppFunction | None, whole: str) -> str:
         return ""
     # A runtime's stacks are sampled only after its process becomes one of the busiest, so the share
     # is a lower bound.
-    has = "has at least" if function.frame.kind is FrameKind.MANAGED else "has"
-    return f"{function_location(function)} {has} {percent(function.total_share)} of {whole}."
+    share = percent(function.total_share)
+    is_lower_bound = function.frame.kind is FrameKind.MANAGED and share != percent(1)
+    has = "has at least" if is_lower_bound else "has"
+    return f"{function_location(function)} {has} {share} of {whole}."

@@ -246,7 +246,14 @@ def _is_shown(path: tuple[Hashable, ...], lines: _Lines) -> bool:
     if not path or (len(path) == 1 and path[0] not in _EXCEPTIONAL_PHASES):
         return True
     is_essential = path[0] is Phase.REPLICATION and path[-1] in _STEPS_OF_REPLICATION
-    return is_essential or _seconds(lines, path) >= MIN_SHARE_OF_PART * lines[()].seconds
+    min_seconds = MIN_SHARE_OF_PART * lines[()].seconds
+    if is_essential or _seconds(lines, path) >= min_seconds:
+        return True
+    # If the small phases together would leave a large gap, the largest of them is shown.
+    phases = {key: line.seconds for key, line in lines.items() if len(key) == 1}
+    small = [key for key in phases if key[0] in _EXCEPTIONAL_PHASES and phases[key] < min_seconds]
+    gap = lines[()].seconds - sum(phases[key] for key in phases if key not in small)
+    return gap >= min_seconds and path == max(small, key=phases.__getitem__, default=None)
 
 
 def _branch(path: tuple[Hashable, ...], later: Sequence[tuple[Hashable, ...]]) -> str:
