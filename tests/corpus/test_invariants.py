@@ -114,7 +114,7 @@ def kernel_counts(state: RunState) -> Iterator[tuple[SampleFilter, float]]:
 def test_cpu_time_is_within_five_percent_of_the_kernels_count(
     run: Run, request: pytest.FixtureRequest
 ) -> None:
-    if run.recording.path.stem in ("demo-restart", "syncobj-snapshot", "wordpress-count"):
+    if run.recording.path.stem in ("syncobj-snapshot", "wordpress-count"):
         reason = "a traced sum of a second spreads a burst across the first or last reading's edge"
         request.applymarker(pytest.mark.xfail(reason=reason, strict=True))
     for covered, counted in kernel_counts(run.state):

@@ -151,10 +151,7 @@ def share_with_all(path: Path, functions: set[str]) -> float:
     return sum(having) / sum(weight for _, weight in stacks)
 
 
-def test_the_finding(path: Path, request: pytest.FixtureRequest) -> None:
-    if path.stem == "stress":
-        reason = "The outline follows the critical path, and the table has all four threads."
-        request.applymarker(pytest.mark.xfail(reason=reason, strict=True))
+def test_the_finding(path: Path) -> None:
     report = json_report(path)
     finding = (report["findings"] or [report["summary"]])[0]
 

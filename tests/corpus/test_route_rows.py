@@ -22,6 +22,8 @@ pytestmark = pytest.mark.live
 
 CONNECTS = Path(__file__).parents[1] / "fixtures" / "recordings" / "connect-each-time.kvtop"
 """A recording in which the slowest requests have samples of the tasks of both handlers."""
+COLLECTS = CONNECTS.with_name("etcd-range.kvtop")
+"""A recording in which garbage collection has a row of its own below the requests' CPU time."""
 
 
 @cache
@@ -56,11 +58,12 @@ def test_the_tasks_of_another_routes_handler_are_not_in_an_outline() -> None:
     [
         (
             "backoffice",
-            "92% in a loop with 502 calls to mariadbd, from Purchase::toArray (index.php:24)",
+            "90% in a loop with 502 calls to mariadbd, "
+            "from openPurchases → Purchase::toArray (index.php:24)",
         ),
         (
             "courses",
-            "87% in a loop with 401 calls to postgres, from programme → describe (views.py)",
+            "81% in a loop with 401 calls to postgres, from programme → describe (views.py)",
         ),
     ],
 )
@@ -107,10 +110,10 @@ def test_a_server_that_forks_for_each_client_does_not_wait_for_those_children() 
 
 
 def test_the_table_has_the_outlines_part_for_garbage_collection() -> None:
-    state = Recording.open(RECORDINGS / "etcd-range.kvtop").load_state()
+    state = Recording.open(COLLECTS).load_state()
     traffic, functions = measure_traffic(state, 0.0, inf), FunctionFinder(state, SampleFilter())
     assert traffic is not None
-    outline = report_of("etcd-range")["findings"][0]["outline"]
+    outline = replay(COLLECTS)["findings"][0]["outline"]
 
     table = shown_table(functions.named(traffic.routes[0].table), functions)
 

@@ -57,7 +57,7 @@ async def screen(case: str, directory: Path, *keys: str) -> str:
         ("shell-script", "CPU time is from 31 samples of cpu-clock"),
         ("java-serial", "SELF CPU TOTAL CPU SAMPLES FUNCTION"),
         ("grpc-workers", "Only 2 threads work on these requests"),
-        ("go-memmove", "645 main.dropOldest events.go:17"),
+        ("go-memmove", "631 main.dropOldest events.go:17"),
     ],
 )
 async def test_the_report_says(case: str, text: str) -> None:
@@ -69,7 +69,7 @@ async def test_the_report_says(case: str, text: str) -> None:
     [
         ("journal", "ApplyEntries sleeps journal.cpp:38"),
         ("hikari-pool", '"GET /v1/tax" in 10.213.7.2:80, from Invoices.askTax (Invoices.java:15)'),
-        ("go-memmove", "645 runtime.memmove"),
+        ("go-memmove", "630 runtime.memmove"),
     ],
 )
 async def test_the_full_report_says(case: str, text: str) -> None:

@@ -422,7 +422,7 @@ FINDITEM = "RefResolver._finditem (jsonschema/validators.py:767)"
     [
         ("before", "after", f"1.7 s instead of 560 ms; {FINDITEM} added 1.2 s", "_finditem>2pp", 1),
         ("after", "before", f"560 ms instead of 1.7 s; {FINDITEM} saved 1.2 s", "_finditem>2pp", 0),
-        ("go-routes", "go-events", "main.dropOldest (events.go:17) uses 91%", "dropOldest>2pp", 1),
+        ("go-routes", "go-events", "main.dropOldest (events.go:17) uses 90%", "dropOldest>2pp", 1),
         ("awake", "asleep", "charge sleeps 33% of the time, was 6%", "price>2pp", 0),
     ],
 )

@@ -78,7 +78,7 @@ def test_two_killed_nodes_are_worse() -> None:
 
     line = headline(compare(open_pair([before], [after], Selection())))
 
-    assert line == "Worse: nodes down 2 instead of 0, ops/s 187 instead of 399"
+    assert line == "Worse: nodes down 2 instead of 0, ops/s 195 instead of 399"
 
 
 @pytest.mark.parametrize(

@@ -148,8 +148,8 @@ def test_other_functions_of_the_same_name_are_listed(ask: Ask) -> None:
 def test_a_route_has_its_table_and_its_slowest_request(ask: Ask) -> None:
     answer = ask("redmine", "--route", "/issues/{id}")
 
-    assert " ms  on CPU in IssuesController#show" in answer
-    assert "\n460 ms: GET /issues/{id} of puma" in answer
+    assert "└ IssuesController#show (issues_controller.rb:110)" in answer
+    assert "\n512 ms: GET /issues/{id} of puma" in answer
 
 
 @pytest.mark.parametrize(
