@@ -59,6 +59,23 @@ def test_outcomes_are_counted_as_measured_and_estimated_for_untraced_time() -> N
     assert total.estimated_outcomes.failed_share == pytest.approx(50 / 200)
 
 
+@pytest.mark.parametrize(
+    ("waited", "then", "failed"),
+    [(1.0, (), 0), (10.0, (), 4), (1.0, (route("GET /", 1.0, 4),), 4)],
+    ids=["the load stops", "its clients time out", "the load goes on"],
+)
+def test_the_requests_that_a_load_gives_up_when_it_stops_have_not_failed(
+    waited: float, then: tuple[RouteStats, ...], failed: int
+) -> None:
+    scenario = Scenario().event(ServedRequests(1.0, 1.0, 1.0, (route("GET /", 1.0, 4),)))
+    scenario.event(ServedRequests(2.0, 1.0, 1.0, (route("GET /", waited, 4, abandoned=4),)))
+
+    total = traffic_of(scenario.event(ServedRequests(3.0, 1.0, 1.0, then))).total
+
+    assert (total.abandoned, total.outcomes.failed) == (4, failed)
+    assert total.estimated_outcomes.failed == failed
+
+
 def test_a_recording_without_counts_of_unseen_statuses_has_no_successes_inside_tls() -> None:
     encrypted = route("port 443 (TLS)", 0.001, 10, abandoned=1)
 
