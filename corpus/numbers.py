@@ -21,6 +21,7 @@ _DURATION = r"([\d.,]+) (µs|ms|s|min)\b"
 _SECONDS_PER_UNIT = {"µs": 1e-6, "ms": 1e-3, "s": 1, "min": 60}
 _LATENCY = re.compile(rf"^(?:[A-Z]+ (/\S*)|.*?) takes? {_DURATION}( \(p99\))?")
 _PERCENTILE = re.compile(rf"\b(p50|p99) {_DURATION}")
+_SLOWEST = re.compile(rf"slowest request took {_DURATION}")
 _RUN_TIME = re.compile(rf" took {_DURATION}")
 _SHARE = re.compile(r"(\d+)% (?:of (?:its |the )?CPU time|on CPU)")
 _CLAIM = re.compile(
@@ -96,6 +97,9 @@ def _wrong_latencies(statement: dict[str, Any], routes: dict[str, Any]) -> Itera
     for name, *duration in _PERCENTILE.findall(headline):
         measured = list(routes.values())
         yield from _outside(headline, _seconds(*duration), measured, "p50_ms", f"{name}_ms")
+    for duration in _SLOWEST.findall(headline):
+        measured = list(routes.values())
+        yield from _outside(headline, _seconds(*duration), measured, "p99_ms", "p99_ms")
 
 
 def _outside(
