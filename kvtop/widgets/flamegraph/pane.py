@@ -22,7 +22,7 @@ _LEGEND = (
     *(("  █", "kernel"), (" kernel", "dim")),
 )
 _LEGEND_OF_DIAGNOSED = ("  █", "bad"), (" diagnosed", "dim")
-_REST_OF_LEGEND = (("  █ no symbols  highlighted: heaviest stack", "dim"),)
+_REST_OF_LEGEND = (("  █ no symbols  highlighted: widest branch", "dim"),)
 
 
 class FlamegraphPane(LiveFlamegraph):
