@@ -226,6 +226,20 @@ async def test_spare_lines_have_a_large_graph_whose_scale_reaches_its_peak(tmp_p
         assert re.search(r"page-faults +100 .*\n.*page-faults ┈+ 0–[345] k/s", widget_text(pane))
 
 
+async def test_other_counters_get_large_graphs_before_user_and_system_time(tmp_path: Path) -> None:
+    state = state_with_targets("a")
+    count(state, "a", "task-clock", 300)
+    count(state, "a", "page-faults", 10)
+    state.apply(process_activity(START + 1, 1.0, "a", 1, user_seconds=0.2, system_seconds=0.1))
+    pane = PerfStatPane(Run(tmp_path, state=state).app.shown)
+    async with WidgetApp(pane).run_test(size=(60, 18)) as pilot:
+        await pilot.pause()
+
+        titles = re.findall(r"(\S+) ┈", widget_text(pane))
+
+    assert titles[:2] == ["task-clock", "page-faults"]
+
+
 @pytest.mark.parametrize(
     ("task_clock", "user", "system"),
     [(276, "184 ms", "92 ms"), (300, "200 ms", "100 ms"), (900, "≥192 ms", "≥96 ms")],
