@@ -17,6 +17,7 @@ from kvtop.collectors.proc.shared_memory import Shared, SharedMemory
 from kvtop.collectors.proc.tcp_bytes import TcpBytes
 from kvtop.linux.cgroups import CgroupDirectory, most_limited_cpu_cgroup, read_cpu_limit
 from kvtop.linux.helpers import helper_pids
+from kvtop.linux.process_tree import children_of
 from kvtop.linux.procfs import ThreadTimes, proc_text, schedstat
 from kvtop.model.events import MachineActivity, Service, ServiceActivity
 from kvtop.targets.services import ServiceFinder
@@ -67,6 +68,8 @@ class ServiceMeter:
         self._cgroups: dict[int, CgroupDirectory | None] = {}
         self._throttled_seconds: dict[CgroupDirectory, float] = {}
         self._unwritten_bytes = 0
+        self._earlier_children = set(children_of(os.getpid()))
+        """Children that need not be kvtop's helpers, as after ``server & exec kvtop -a``."""
 
     def begin(self) -> None:
         """Take the baseline reading for the first interval."""
@@ -103,11 +106,17 @@ class ServiceMeter:
         )
 
     def _own_pids(self) -> set[int]:
-        """Return the PIDs of kvtop and its helpers, excluding any cluster or command it started."""
-        helpers = helper_pids()
-        processes = self.table.processes.items()
-        children = (pid for pid, process in processes if process.stat.parent in helpers)
-        return {os.getpid(), *helpers, *children}
+        """Return the PIDs of kvtop, its helpers and their children.
+
+        Any new child of kvtop is a helper. The list of helpers alone is not enough: on a crowded
+        machine, a helper runs for seconds before kvtop gets the CPU to register it.
+        """
+        parents = {pid: process.stat.parent for pid, process in self.table.processes.items()}
+        own_pid = os.getpid()
+        self._earlier_children &= parents.keys()
+        children = {pid for pid, parent in parents.items() if parent == own_pid}
+        helpers = helper_pids() | (children - self._earlier_children)
+        return {own_pid, *helpers, *(pid for pid, parent in parents.items() if parent in helpers)}
 
     def _measure(
         self, services: tuple[Service, ...], machine: MachineActivity
