@@ -22,9 +22,12 @@ from kvtop.model.events.trace import MemoryRow, TraceCoverage, TraceReading, Tra
 from kvtop.model.profile.stacks import StackTable
 from kvtop.report.blocks import Report, Table, Text
 from kvtop.report.compose import compose
+from kvtop.report.sections.traces import trace_blocks
+from kvtop.report.tables.trace_tables import trace_result
 from tests.factories import report as factory
 from tests.factories.activity import process_activity
 from tests.factories.recordings import STARTED, write
+from tests.factories.run import filled
 
 
 @pytest.fixture(scope="module")
@@ -156,3 +159,11 @@ def test_without_readings_there_is_no_section(tmp_path: Path) -> None:
     assert not {"syscalls", "locks", "runqueue", "blockio", "memory"} & {
         candidate.id for candidate in report.sections
     }
+
+
+def test_a_trace_of_a_short_command_does_not_last_0_s() -> None:
+    reading = TraceReading(TraceView.LOCKS, TraceCoverage(STARTED, 0.012, 1.0, 0.0, 0), ())
+
+    assert list(trace_blocks(trace_result(filled(1), reading), 8)) == [
+        Text("Locks: none traced in 12 ms")
+    ]

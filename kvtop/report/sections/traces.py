@@ -60,7 +60,7 @@ def trace_sections(recorded: RecordedRun) -> Iterator[Section]:
 def trace_blocks(trace: TraceResult, max_rows: int) -> Iterator[Block]:
     """Yield the table of a trace for a text report, with a caption that says what it covers."""
     coverage, name = trace.coverage, LAYOUTS[trace.view].name
-    span = f"in {span_text(round(coverage.seconds, 1))}"
+    span = f"in {_length_text(coverage)}"
     if not trace.lines:
         yield Text(f"{name}: none traced {span}")
         return
@@ -85,10 +85,13 @@ def _reading(recorded: RecordedRun, view: TraceView) -> TraceReading | None:
     return table if waited >= _MIN_RUN_QUEUE_SHARE * table.coverage.seconds else None
 
 
+def _length_text(coverage: TraceCoverage) -> str:
+    seconds = coverage.seconds
+    return duration_text(seconds) if seconds < 1 else span_text(round(seconds, 1))
+
+
 def _describe_coverage(coverage: TraceCoverage, start: float) -> str:
-    text = (
-        f"Covers the {span_text(round(coverage.seconds, 1))} up to {moment(coverage.time - start)}"
-    )
+    text = f"Covers the {_length_text(coverage)} up to {moment(coverage.time - start)}"
     if coverage.share < _FULL_COVERAGE:
         text += f" (estimated from {percent_text(coverage.share, 0)} of that time)"
     text += f", at {number(coverage.event_rate)} events/s"
