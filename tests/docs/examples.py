@@ -162,7 +162,7 @@ HELP_EXAMPLES = {
         Expected(r"(?s)PASS  time>20%.*PASS  total:parse>100ms", recording="command_recording")
     ),
     "kvtop diff before.kvtop after.kvtop --fail-on 'cpu/op>5%' --fail-on 'p99>10%'": Expected(
-        r"(?s)PASS  cpu/op>5%.*PASS  p99>10%", recording="long_recording"
+        r"(?s)PASS  cpu/op>5%.*PASS  p99>10%", recording="steady_recording"
     ),
     "kvtop diff before.data after.data --fail-on 'self:build|render>2pp'": Expected(
         r"PASS  self:build\|render>2pp"
@@ -301,7 +301,7 @@ GUIDE_EXAMPLES = {
         replace={"8000": "'8000'"},
     ),
     "kvtop diff before.kvtop after.kvtop --fail-on 'cpu/op>5%'": Expected(
-        "PASS  cpu/op>5%", recording="long_recording"
+        "PASS  cpu/op>5%", recording="steady_recording"
     ),
     # CI runs all benchmarks even more briefly, in tests/commands/store/bench/test_command.py.
     "kvtop bench": Expected(

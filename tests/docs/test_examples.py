@@ -115,8 +115,14 @@ def command_recording(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def long_recording() -> Path:
-    """A server's run with enough requests for a gate, and enough samples for a route's table."""
+    """A server's run with enough samples for a route's table."""
     return ROOT / "corpus/recordings/n-plus-one.kvtop"
+
+
+@pytest.fixture
+def steady_recording() -> Path:
+    """A server's run with so little noise that it can pass a gate."""
+    return ROOT / "corpus/recordings/ok-datasette.kvtop"
 
 
 @pytest.fixture(scope="module")

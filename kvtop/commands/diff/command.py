@@ -51,7 +51,7 @@ self:REGEX or total:REGEX for functions, which also accept pp (percentage points
 Times also accept s and ms: 'time>0.5s' fails if a command takes over 0.5 s longer than before.
 
 Exit codes: 0 if all changes are within their limits; 1 if one is past its limit and significant;
-2 if one is past its limit but may be noise (kvtop says how much longer to record), or on bad usage.
+2 if the runs are too noisy to tell (kvtop says how much longer to record), or on bad usage.
 """
 
 

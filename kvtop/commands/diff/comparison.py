@@ -119,7 +119,8 @@ def compare(
     is_culprit_listed = culprit is not None and (
         culprit.function.self_time.significant(alpha) or bool(tested_alone)
     )
-    conclusion = conclude(normalizer, metrics, routes, culprit, is_culprit_listed, load)
+    by_route = route_metrics(judge, load)
+    conclusion = conclude(normalizer, metrics, routes, by_route, culprit, is_culprit_listed, load)
     is_worse = {Judgment.WORSE: True, Judgment.BETTER: False}.get(conclusion.judgment)
     return Comparison(
         pair,
@@ -134,7 +135,7 @@ def compare(
         metrics=tuple(metrics),
         functions=tuple(functions),
         routes=tuple(routes),
-        by_route=tuple(route_metrics(judge, load)),
+        by_route=tuple(by_route),
         verdicts=tuple(verdicts),
         own_warnings=(warnings_only_in(*pair.sides), warnings_only_in(*pair.sides[::-1])),
         notes=(

@@ -1,7 +1,8 @@
 """Derives the overall result of a comparison from its metrics, and chooses the cause to name.
 
 The order of priority is: failures; run time, latency and throughput; routes; and resource cost. A
-cause is named only if it changed in the same direction as the result.
+result is better or worse only if a row of the metrics or of the table by route is. A cause is named
+only if it changed in the same direction as the result.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from kvtop.commands.diff.functions import MAX_DRIFT, Basis, Normalizer
 from kvtop.commands.diff.load import LoadChange
 from kvtop.commands.diff.metrics import Judgment, MetricChange, Role
 from kvtop.commands.diff.model import LATENCIES, MEMORY, Pair
+from kvtop.commands.diff.route_metrics import RouteMetrics
 from kvtop.commands.diff.routes import RouteChange
 from kvtop.diagnosis.model import Finding, Kind
 
@@ -64,6 +66,7 @@ def conclude(
     normalizer: Normalizer,
     metrics: Sequence[MetricChange],
     routes: Sequence[RouteChange],
+    by_route: Sequence[RouteMetrics],
     culprit: Culprit | None,
     is_culprit_listed: bool,
     load: LoadChange | None,
@@ -78,7 +81,9 @@ def conclude(
     if failure := next((row for row in metrics if row.is_major_failure), None):
         return _conclude_from_failure(failure, metrics)
 
-    judgment, rows = _result(metrics, routes)
+    judgment, rows = _result(metrics, [one for one in routes if _is_confirmed(one, by_route)])
+    if judgment is Judgment.SAME and routes:
+        judgment = Judgment.CHANGED  # For example, there are more calls in the same time.
     wait = _main_wait(metrics, culprit)
     if wait is not None and not judgment.is_certain:
         judgment, rows = Judgment.CHANGED, []
@@ -140,6 +145,18 @@ def _conclude_from_failure(failure: MetricChange, metrics: Sequence[MetricChange
         and row.is_worse == failure.is_worse
     ]
     return Conclusion(failure.judgment, [failure, *sorted(harmed, key=lambda row: row.ratio)[-1:]])
+
+
+def _is_confirmed(route: RouteChange, by_route: Sequence[RouteMetrics]) -> bool:
+    """Return whether the table by route agrees with a change in a route's calls or time.
+
+    For a single route, that table is not shown, because the metrics say the same.
+    """
+    wanted = Judgment.WORSE if route.is_worse else Judgment.BETTER
+    return len(by_route) > 1 and any(
+        row.name == route.name and row.deciding is not None and row.deciding.judgment is wanted
+        for row in by_route
+    )
 
 
 def _result(

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence, Set
 from enum import Enum, StrEnum, auto
 from functools import cached_property
-from math import inf
+from math import inf, sqrt
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -26,8 +26,10 @@ from kvtop.commands.diff.model import (
 )
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.hotspots import Hotspot, hotspots
+from kvtop.model.profile.modules import display_name
 from kvtop.model.profile.statistics import (
     MIN_BLOCKS,
+    Estimate,
     Observation,
     compare_counts,
     difference,
@@ -134,6 +136,11 @@ class FunctionChange(Struct, frozen=True):
         """Return the change in the function's self time or total time."""
         return self.self_time if attribution is Attribution.SELF else self.total_time
 
+    @property
+    def name(self) -> str:
+        """The name that tables show. ``--fail-on`` accepts it as well as the symbol."""
+        return display_name(self.frame).replace(".<locals>", "")
+
 
 def default_basis(pair: Pair) -> Basis:
     """Choose how to normalize function times, as the first basis that the data supports.
@@ -214,6 +221,24 @@ def group_change(
     normalizer: Normalizer, frame_ids: Set[int], attribution: Attribution
 ) -> SampleChange:
     """Compare several functions as one. A sample counts once, even if it contains several."""
+    before, after = _group_counts(normalizer, frame_ids, attribution)
+    return normalizer.compare(before, after, frame_ids)
+
+
+def group_rates(
+    normalizer: Normalizer, frame_ids: Set[int], attribution: Attribution
+) -> tuple[Estimate, Estimate]:
+    """Return the rates that `group_change` compares, each with its standard error."""
+    old, new = _group_counts(normalizer, frame_ids, attribution)
+    return (
+        normalizer.rate_with_error(normalizer.before, old, frame_ids),
+        normalizer.rate_with_error(normalizer.after, new, frame_ids),
+    )
+
+
+def _group_counts(
+    normalizer: Normalizer, frame_ids: Set[int], attribution: Attribution
+) -> tuple[SampleCounts, SampleCounts]:
     table = normalizer.pair.table
 
     def matching_samples(counts: Mapping[int, int]) -> int:
@@ -231,7 +256,7 @@ def group_change(
         )
         for side in normalizer.sides
     )
-    return normalizer.compare(before, after, frame_ids)
+    return before, after
 
 
 class _Side(Struct, frozen=True, dict=True):
@@ -322,6 +347,30 @@ class Normalizer:
             p=p,
             dispersion=dispersion,
         )
+
+    def rate_with_error(
+        self, side: _Side, samples: SampleCounts, frame_ids: Iterable[int]
+    ) -> Estimate:
+        """Return the rate of some functions on one side, with its noise if that is known.
+
+        The noise is the variation between runs or time blocks, or else that of counting samples.
+        It is unknown for a single run of a command, like the noise of its run time.
+        """
+        share = samples.total / side.samples
+        rate = share * side.rate
+        if self.has_repeats:
+            blocks = list(zip(samples.per_block, side.exposures, strict=True))
+            steady = blocks[self._first_steady_block if self.has_counts else 0 :]
+            observations = [Observation(count, exposure) for count, exposure in steady if exposure]
+            if any(observation.amount for observation in observations):
+                own = estimate(observations, self.pair.independent)
+                return replace(own, value=rate, error=own.error and own.error * rate / own.value)
+        elif self.has_counts and not self.pair.per_run:
+            counted = pool(self._observations(side, samples, self._is_managed(frame_ids), 0))
+            if counted.amount:
+                variance = (1 - share if self.basis is Basis.SHARE else 1) / counted.amount
+                return Estimate(rate, rate * sqrt(variance), inf, 1)
+        return Estimate(rate, None if rate else 0.0, inf, len(side.blocks))
 
     @property
     def samples_per_weight(self) -> float:

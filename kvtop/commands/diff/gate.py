@@ -1,4 +1,4 @@
-"""Evaluates ``--fail-on`` conditions. A change past its limit never passes, even if it is noisy."""
+"""Evaluates ``--fail-on`` conditions. No condition passes because its data is noisy."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from statistics import fmean
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvtop.cli.gate_status import GateStatus
+from kvtop.cli.gate_status import GateStatus, HiddenChange, hidden_change
 from kvtop.commands.diff.bounds import UNSEEN_STATUS
 from kvtop.commands.diff.fail_on import GateCondition
 from kvtop.commands.diff.functions import (
@@ -18,6 +18,7 @@ from kvtop.commands.diff.functions import (
     Normalizer,
     function_changes,
     group_change,
+    group_rates,
 )
 from kvtop.commands.diff.metrics import MetricChange
 from kvtop.commands.diff.model import CPU_TIME, FAILED, FAILED_OPERATIONS, LATENCIES, RUN_TIME, Pair
@@ -51,6 +52,8 @@ class Verdict(Struct, frozen=True):
     """The functions that caused a failure, largest change first."""
     advice: str = ""
     """How much more to record, if the result is inconclusive."""
+    hidden: float | None = None
+    """The change that noise could hide, if that is why a change within the limit does not pass."""
 
 
 class _CannotEvaluate(Exception):
@@ -138,6 +141,10 @@ class Gate(Struct, frozen=True):
         if not condition.is_exceeded_by(change):
             if condition.pattern is None:
                 self._require_exact_enough(condition)
+            if hidden := self._hidden_change(condition, suspects):
+                advice = _recording_advice(self.pair, hidden.data_factor)
+                status = GateStatus.INCONCLUSIVE
+                return Verdict(condition, status, change, p, advice=advice, hidden=hidden.size)
             return Verdict(condition, GateStatus.PASS, change, p)
         if condition.pattern is None and self._row(condition).is_new_failure:
             return Verdict(
@@ -153,6 +160,31 @@ class Gate(Struct, frozen=True):
             )
         advice = _recording_advice(self.pair, sample_size_factor(p, alpha))
         return Verdict(condition, GateStatus.INCONCLUSIVE, change, p, advice=advice)
+
+    def _hidden_change(
+        self, condition: GateCondition, functions: Sequence[FunctionChange]
+    ) -> HiddenChange | None:
+        if condition.pattern is None:
+            row = self._row(condition)
+            change = row.change_of_means or row.change  # Medians have no standard error.
+            before, after = change.before, change.after
+        else:
+            frame_ids = {function.frame_id for function in functions}
+            normalizer = self._normalizer_for(condition)
+            before, after = group_rates(normalizer, frame_ids, condition.attribution)
+        return hidden_change(
+            before,
+            after,
+            condition.limit,
+            is_rise=condition.above,
+            is_relative=not (condition.in_points or condition.in_seconds),
+            independent=self.pair.independent,
+        )
+
+    def _normalizer_for(self, condition: GateCondition) -> Normalizer:
+        if condition.in_points and self.normalizer.basis is not Basis.SHARE:
+            return Normalizer(self.pair, Basis.SHARE)
+        return self.normalizer
 
     def _require_exact_enough(self, condition: GateCondition) -> None:
         """Raise _CannotEvaluate if something that was not seen could take a metric past a limit."""
@@ -280,9 +312,7 @@ class Gate(Struct, frozen=True):
         self, condition: GateCondition, functions: Sequence[FunctionChange], alpha: float
     ) -> tuple[float, float | None]:
         """Return the combined change of the functions, in the condition's unit, and its p-value."""
-        normalizer = self.normalizer
-        if condition.in_points and normalizer.basis is not Basis.SHARE:
-            normalizer = Normalizer(self.pair, Basis.SHARE)
+        normalizer = self._normalizer_for(condition)
         frame_ids = {function.frame_id for function in functions}
         change = group_change(normalizer, frame_ids, condition.attribution)
         if condition.in_seconds and not normalizer.in_seconds:
@@ -368,7 +398,11 @@ def _size(change: Difference, condition: GateCondition) -> float:
 
 
 def _matches(pattern: Pattern, functions: Sequence[FunctionChange]) -> list[FunctionChange]:
-    return [function for function in functions if pattern.search(function.frame.symbol)]
+    return [
+        function
+        for function in functions
+        if any(map(pattern.search, {function.frame.symbol, function.name}))
+    ]
 
 
 def _combined_self_share(function: FunctionChange) -> float:

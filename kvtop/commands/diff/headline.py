@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from collections.abc import Iterator
 from itertools import product
@@ -30,11 +31,37 @@ from kvtop.util.sanitize import safe_text
 
 _MAX_ROUTE_LENGTH = 64
 _MAX_ROW_LENGTH = 80
+_MAX_LENGTH_WITH_TWO_CAUSES = 200
+"""The diagnosis follows a measured cause only if the headline then fits in two wide lines."""
 
 
 def headline(comparison: Comparison) -> str:
     """Return what changed, as a sentence without a final period."""
-    pair, cause = comparison.pair, _cause(comparison)
+    diagnosed = _diagnosed_cause(comparison)
+    return _headline(comparison, diagnosed if _has_room_for(comparison, diagnosed) else "")
+
+
+def diagnosis_below_headline(comparison: Comparison) -> str:
+    """Return the cause that the slower side's diagnosis gives, if the headline has no room."""
+    finding = comparison.conclusion.diagnosed
+    if finding is None or _has_room_for(comparison, _diagnosed_cause(comparison)):
+        return ""
+    return f"cause in the {_slower_side(comparison)} run: {finding.cause or finding.headline}"
+
+
+def _has_room_for(comparison: Comparison, diagnosed: str) -> bool:
+    """Return whether the diagnosis is the only cause, or a short one about another function."""
+    if not (diagnosed and _measured_cause(comparison)):
+        return True
+    route, culprit = comparison.conclusion.route, comparison.conclusion.culprit
+    measured = route.row.function if route else culprit and as_app_function(culprit.function)
+    if measured and re.search(rf"(?<!\w){re.escape(function_name(measured))}(?!\w)", diagnosed):
+        return False
+    return len(_headline(comparison, diagnosed)) <= _MAX_LENGTH_WITH_TWO_CAUSES
+
+
+def _headline(comparison: Comparison, diagnosed: str) -> str:
+    pair, cause = comparison.pair, "; ".join(filter(None, (_measured_cause(comparison), diagnosed)))
     if pair.has_incomplete_command:
         return f"Unclear: {pair.incompleteness}, so it lacks a part of the run; record it again"
     result, *causes = _result_and_cause(comparison, cause)
@@ -148,8 +175,8 @@ def _lacks_latency(comparison: Comparison) -> bool:
     return Role.THROUGHPUT in roles and Role.TIME not in roles
 
 
-def _cause(comparison: Comparison) -> str:
-    return "; ".join(filter(None, (_measured_cause(comparison), _diagnosed_cause(comparison))))
+def _slower_side(comparison: Comparison) -> str:
+    return "new" if comparison.conclusion.judgment is Judgment.WORSE else "old"
 
 
 def _diagnosed_cause(comparison: Comparison) -> str:
@@ -157,13 +184,12 @@ def _diagnosed_cause(comparison: Comparison) -> str:
     conclusion = comparison.conclusion
     if (finding := conclusion.diagnosed) is None:
         return ""
-    side = "new" if conclusion.judgment is Judgment.WORSE else "old"
     text = finding.cause or finding.headline
     place, _, explanation = text.partition("; ")
     if finding.function is not None and finding.function.symbol == conclusion.measured_function:
         names_callee = " → " in place.rpartition(function_name(finding.function))[2]
         text = text if names_callee else explanation
-    return optional(f"cause in the {side} run: ", text)
+    return optional(f"cause in the {_slower_side(comparison)} run: ", text)
 
 
 def _measured_cause(comparison: Comparison) -> str:

@@ -13,7 +13,7 @@ from kvtop.commands.diff.fail_on import GateCondition
 from kvtop.commands.diff.findings import diff_findings
 from kvtop.commands.diff.functions import FunctionChange, SampleChange
 from kvtop.commands.diff.gate import Verdict
-from kvtop.commands.diff.headline import headline, route_headline
+from kvtop.commands.diff.headline import diagnosis_below_headline, headline, route_headline
 from kvtop.commands.diff.metrics import MetricChange
 from kvtop.commands.diff.model import Pair, Run
 from kvtop.commands.diff.route_metrics import RouteMetrics
@@ -47,7 +47,7 @@ def _short_form(comparison: Comparison) -> dict[str, Any]:
         "only_before": list(map(_warning, comparison.own_warnings[0])),
         "only_after": list(map(_warning, comparison.own_warnings[1])),
         "run_time": _run_time(comparison.run_time),
-        "notes": list(comparison.notes),
+        "notes": list(filter(None, (diagnosis_below_headline(comparison), *comparison.notes))),
         "before": [_run(run) for run in pair.before],
         "after": [_run(run) for run in pair.after],
         "confidence": comparison.confidence,
@@ -103,13 +103,13 @@ def _route(route: RouteChange) -> dict[str, Any]:
         "p": route.change.p,
         "rows": [
             {
-                "text": after.title,
-                "before": before.seconds,
-                "after": after.seconds,
-                "calls_before": before.calls,
-                "calls_after": after.calls,
+                "text": row.title,
+                "before": row.before.seconds,
+                "after": row.after.seconds,
+                "calls_before": row.before.calls,
+                "calls_after": row.after.calls,
             }
-            for before, after in route.rows
+            for row in route.rows
         ],
     }
 

@@ -192,6 +192,9 @@ class RouteCost(Struct, frozen=True):
     is_query: bool
     waiters: Sequence[tuple[AppFunction, float]] = ()
     """The functions that wait in this row, each with its share (0..1) of the row's time."""
+    plain_title: str = ""
+    """The title without what the stacks of this run add to it, such as a function or "compressing".
+    Empty if they add nothing."""
 
     @property
     def is_queueing(self) -> bool:

@@ -21,7 +21,7 @@ from kvtop.analysis.requests.table import RouteTable, Row
 from kvtop.commands.diff.model import MAX_UNATTRIBUTED_SHARE, RouteBlock, RouteCost, RouteRun, Run
 from kvtop.commands.diff.time_blocks import MAX_BLOCKS, MAX_ROUTES
 from kvtop.diagnosis.wording.phrases import function_name
-from kvtop.diagnosis.wording.rows import is_query, row_phrase
+from kvtop.diagnosis.wording.rows import is_query, row_phrase, row_title
 from kvtop.model.events import ThreadState
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.ring import SampleFilter
@@ -128,6 +128,7 @@ def _costs(
             depth=len(row.hops),
             is_query=row.phase is Phase.CALLING and is_query(row),
             waiters=waiters(row),
+            plain_title=_plain_title(row),
         )
         key = _key_across_runs(row) if row.hops else row.key
         if same := costs.get(key):
@@ -147,6 +148,12 @@ def _title(row: Row) -> str:
         is_all_in_function = reason.share_of_function >= MIN_SHARE_OF_CHAIN
         return f"{title} in {function_name(reason.function)}" if is_all_in_function else title
     return f"{title} (for {request})" if request else title
+
+
+def _plain_title(row: Row) -> str:
+    if row.phase is Phase.SENDING:  # The number of writes may differ too.
+        return "sending the response"
+    return row_title(row) if row.phase in (Phase.WORKING, Phase.QUEUED) else ""
 
 
 def _key_across_runs(row: Row) -> Hashable:

@@ -87,11 +87,19 @@ class RowChange(NamedTuple):
 
     @property
     def title(self) -> str:
-        """The row's title, without the function name if the two sides' titles differ."""
-        title, function = self.larger.title, self.larger.function
-        if function is None or self.before.title == self.after.title:
-            return title
-        return title.removesuffix(f" in {function_name(function)}")
+        """A title that is true of both sides, such as ``on CPU (before: compressing data)``."""
+        larger = self.larger
+        if self.before.title == self.after.title or not larger.plain_title:
+            return larger.title
+        work = larger.title
+        if larger.function is not None:
+            work = work.removesuffix(f" in {function_name(larger.function)}")
+        smaller = self.after if larger is self.before else self.before
+        if smaller.title.startswith(work):
+            return work
+        if work.startswith(larger.plain_title):
+            return larger.plain_title
+        return f"{larger.plain_title} ({'before' if larger is self.before else 'after'}: {work})"
 
 
 class RouteChange(Struct, frozen=True):

@@ -9,14 +9,14 @@ from msgspec import Struct
 
 from kvtop.cli.gate_status import GateStatus
 from kvtop.commands.diff.comparison import Comparison
+from kvtop.commands.diff.fail_on import GateCondition
 from kvtop.commands.diff.functions import Basis, FunctionChange
 from kvtop.commands.diff.gate import Verdict
-from kvtop.commands.diff.headline import headline, outline_rows
+from kvtop.commands.diff.headline import diagnosis_below_headline, headline, outline_rows
 from kvtop.commands.diff.metrics import Judgment, MetricChange, Role
 from kvtop.commands.diff.model import MEMORY, Run
 from kvtop.commands.diff.route_metrics import RouteMetrics
 from kvtop.commands.diff.routes import RouteChange, RowChange
-from kvtop.model.profile.modules import display_name
 from kvtop.model.profile.request_labels import shorten_request
 from kvtop.model.profile.statistics import Difference
 from kvtop.model.profile.units import SAMPLES_UNIT
@@ -74,7 +74,9 @@ def comparison_blocks(comparison: Comparison, max_functions: int, is_full: bool)
 
 
 def result_blocks(comparison: Comparison, is_full: bool) -> Iterator[Block]:
-    """Yield what has changed: the verdicts, the warnings, the metrics and the table by route."""
+    """Yield what has changed: the diagnosis, verdicts, warnings, metrics and table by route."""
+    if diagnosis := diagnosis_below_headline(comparison):
+        yield Text(f"The {diagnosis}.")
     yield Items([_verdict(comparison, verdict) for verdict in comparison.verdicts])
     yield Items(list(_own_warnings(comparison)))
     yield _metrics_table(comparison, is_full)
@@ -104,7 +106,10 @@ def verdict_text(verdict: Verdict) -> str:
 
 def measured_change_text(verdict: Verdict) -> str:
     """Describe the change that a ``--fail-on`` condition measured, and how certain it is."""
-    change = _change_text(verdict)
+    change = _change_text(verdict.condition, verdict.change)
+    if verdict.hidden is not None:
+        hidden = _change_text(verdict.condition, verdict.hidden)
+        return f"{change}, but noise could hide up to {hidden}"
     p_text = "" if verdict.p is None else f" (p = {verdict.p:.2g})"
     if verdict.status is GateStatus.FAIL:
         return f"{change}{p_text}"
@@ -113,12 +118,12 @@ def measured_change_text(verdict: Verdict) -> str:
     return change
 
 
-def _change_text(verdict: Verdict) -> str:
-    if verdict.condition.in_seconds:
-        return f"{'-' if verdict.change < 0 else '+'}{duration_text(abs(verdict.change))}"
-    if verdict.condition.in_points:
-        return f"{100 * verdict.change:+z.2f} pp"
-    return _relative_text(verdict.change)
+def _change_text(condition: GateCondition, change: float) -> str:
+    if condition.in_seconds:
+        return f"{'-' if change < 0 else '+'}{duration_text(abs(change))}"
+    if condition.in_points:
+        return f"{100 * change:+z.2f} pp"
+    return _relative_text(change)
 
 
 def _verdict(comparison: Comparison, verdict: Verdict) -> Item:
@@ -127,7 +132,7 @@ def _verdict(comparison: Comparison, verdict: Verdict) -> Item:
     for function in verdict.culprits:
         delta = function.by(condition.attribution).delta * unit.scale
         sign = "-" if delta < 0 else "+"
-        name = safe_text(display_name(function.frame), _MAX_SYMBOL_LENGTH)
+        name = safe_text(function.name, _MAX_SYMBOL_LENGTH)
         if location := _location(function):
             name += f"  [{location}]"
         culprits.append(f"{name}: {sign}{number(abs(delta))} {unit.suffix}")
@@ -138,7 +143,7 @@ def _verdict(comparison: Comparison, verdict: Verdict) -> Item:
 def _own_warnings(comparison: Comparison) -> Iterator[Item]:
     for side, warnings in zip(("before", "after"), comparison.own_warnings, strict=True):
         for warning in warnings:
-            if warning is not comparison.conclusion.diagnosed:  # The headline has its cause.
+            if warning is not comparison.conclusion.diagnosed:  # Its cause has been given.
                 yield Item(f"only {side}", warning.headline)
 
 
@@ -277,7 +282,7 @@ def _function_table(comparison: Comparison, max_functions: int) -> Iterator[Bloc
             number(function.self_time.before_rate * unit.scale),
             number(function.self_time.after_rate * unit.scale),
             _relative_text(function.self_time.relative),
-            display_name(function.frame),
+            function.name,
             _location(function),
         ]
         for function in changed[:max_functions]

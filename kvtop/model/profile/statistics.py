@@ -157,11 +157,7 @@ def difference(
     single run, it borrows the other estimate's relative variance.
     """
     relative = _relative_change(before.value, after.value)
-    shared_df = None
-    if independent and (before.observations == 1) != (after.observations == 1):
-        # Both errors then come from the same runs, and have those runs' degrees of freedom.
-        shared_df = max(before.df, after.df)
-        before, after = _borrow_error(before, after), _borrow_error(after, before)
+    before, after, shared_df = _with_shared_error(before, after, independent)
     if before.error is None or after.error is None:
         return Difference(before, after, relative)
 
@@ -186,6 +182,33 @@ def difference(
         return Difference(before, after, relative, p=p)
     low, high = sorted((low / before.value, high / before.value))
     return Difference(before, after, relative, low, high, p)
+
+
+def margin_of_error(
+    before: Estimate, after: Estimate, confidence: float, independent: bool = False
+) -> float | None:
+    """Return half the width of the confidence interval of ``after.value - before.value``.
+
+    It is None if the variance is unknown. The arguments are those of `difference`.
+    """
+    before, after, shared_df = _with_shared_error(before, after, independent)
+    if before.error is None or after.error is None:
+        return None
+    errors = before.error, after.error
+    df = shared_df or _welch_df(errors, (before.df, after.df))
+    return critical_t(confidence, df) * sqrt(_sum_of_squares(errors))
+
+
+def _with_shared_error(
+    before: Estimate, after: Estimate, independent: bool
+) -> tuple[Estimate, Estimate, float | None]:
+    """Let a side with a single run borrow the other side's error.
+
+    Both errors then come from the same runs, whose degrees of freedom are the third value.
+    """
+    if not independent or (before.observations == 1) == (after.observations == 1):
+        return before, after, None
+    return _borrow_error(before, after), _borrow_error(after, before), max(before.df, after.df)
 
 
 def _relative_change(before: float, after: float) -> float | None:

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 
 import pytest
 
-from kvtop.commands.diff.comparison import compare
+from kvtop.analysis.requests.stages import Phase
+from kvtop.cli.gate_status import GateStatus
+from kvtop.commands.diff.comparison import Comparison, compare
 from kvtop.commands.diff.findings import diff_findings
 from kvtop.commands.diff.headline import headline
 from kvtop.commands.diff.inputs import open_pair
 from kvtop.commands.diff.metrics import Judgment
-from kvtop.commands.diff.model import Selection
+from kvtop.commands.diff.model import RouteBlock, RouteCost, RouteRun, Selection
 from kvtop.commands.diff.text import comparison_blocks
+from kvtop.model.events import ThreadState
 from kvtop.report.text import write_text
 from tests.commands.diff.runs import Service, compared, judgments
 from tests.factories.shop import REQUESTS_PER_SECOND, Shop
@@ -178,3 +182,38 @@ def test_short_recordings_decide_a_large_change() -> None:
 
 def test_short_recordings_leave_a_small_change_unclear() -> None:
     assert judgments(compared(short(0.014), short(0.010)))["p50"] is Judgment.UNCLEAR
+
+
+def with_changed_route(before: Service, after: Service) -> Comparison:
+    """Compare two services whose only route clearly computes for 40 ms less per request."""
+    pair = compared(before, after).pair
+    for run, seconds in zip(pair.runs, (0.050, 0.010), strict=True):
+        cost = partial(RouteCost, "on CPU", Phase.WORKING, ThreadState.ON_CPU)
+        whole, *blocks = (
+            RouteBlock(10, {"": cost(seconds * noise, 0, None, 0, False)})
+            for noise in (1.0, *Service().noise)
+        )
+        run.routes = {"GET /": RouteRun(whole, blocks, True, 0.0)}
+    return compare(pair)
+
+
+def test_a_result_is_not_better_if_every_row_is_unclear() -> None:
+    uneven = {"failed": (0.0,) * 4, "noise": (0.1, 0.2, 0.3, 3.4)}
+
+    comparison = with_changed_route(Service(1, 0.050, **uneven), Service(1, 0.010, **uneven))
+
+    assert comparison.routes and judgments(comparison)["p50"] is Judgment.UNCLEAR
+    assert headline(comparison).startswith("Unclear: p50 10 ms instead of 50 ms; GET /: 10 ms")
+
+
+def test_a_change_within_a_route_that_no_row_shows_is_neither_better_nor_worse() -> None:
+    assert headline(with_changed_route(Service(), Service())).startswith("Changed: GET /: 10 ms")
+
+
+def test_a_nested_function_has_one_name_in_the_table_and_in_a_condition() -> None:
+    before, after = (Service(cpu={"page.<locals>.query": cost}) for cost in (0.002, 0.008))
+
+    comparison = compared(before, after, r"self:^page\.query$>10%")
+
+    assert comparison.status is GateStatus.FAIL
+    assert "<locals>" not in write_text(comparison_blocks(comparison, 10, False), 100)

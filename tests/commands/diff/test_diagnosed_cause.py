@@ -12,9 +12,11 @@ from kvtop.commands.diff.comparison import Comparison, compare
 from kvtop.commands.diff.findings import diff_findings
 from kvtop.commands.diff.headline import headline
 from kvtop.commands.diff.model import Pair
+from kvtop.commands.diff.text import comparison_blocks
 from kvtop.diagnosis.model import Finding, Kind, OutlineRow, Severity
 from kvtop.model.profile.frames import managed_frame
 from kvtop.model.profile.stacks import StackTable
+from kvtop.report.text import write_text
 from tests.commands.diff.runs import Service
 
 FAST = Service(latency=0.010)
@@ -124,3 +126,19 @@ def test_an_unknown_cause_is_not_given_as_the_cause() -> None:
     unknown = Finding("cluster-slow", Kind.CLUSTER, Severity.WARNING, "The cause is unknown")
 
     assert "unknown" not in headline(compared(FAST, [], SLOW, [unknown]))
+
+
+@pytest.mark.parametrize(
+    "cause",
+    [
+        pytest.param("GET /: 60% waiting; the worker is in render → step", id="the same function"),
+        pytest.param("GET /: 60% in " + " → ".join(["Catalog.count_facets"] * 5), id="too long"),
+    ],
+)
+def test_a_diagnosis_that_would_crowd_the_first_line_gets_its_own(cause: str) -> None:
+    comparison = compared(SLOW, [replace(finding_in("save"), cause=cause)], FAST, [])
+
+    first, second, *_ = write_text(comparison_blocks(comparison, 10, False), 200).splitlines()
+
+    assert first.endswith("; render (shop.py) saved 10 ms of CPU per request.")
+    assert second == f"The cause in the old run: {cause}."

@@ -85,16 +85,24 @@ def test_a_large_difference_within_the_noise_is_no_change(tmp_path: Path) -> Non
     assert not compared(tmp_path, before, replace(before, query_seconds=0.2)).routes
 
 
-def on_cpu_in(symbol: str, seconds: float) -> RouteCost:
+def on_cpu_in(symbol: str, seconds: float, work: str = "on CPU") -> RouteCost:
     function = AppFunction(app(symbol).function, "shop.py", 4)
-    title = f"on CPU in {symbol}"
-    return RouteCost(title, Phase.WORKING, ThreadState.ON_CPU, seconds, 0, function, 0, False)
+    title = f"{work} in {symbol}"
+    on_cpu = Phase.WORKING, ThreadState.ON_CPU
+    return RouteCost(title, *on_cpu, seconds, 0, function, 0, False, plain_title="on CPU")
 
 
 def test_a_row_is_not_named_after_a_function_that_only_one_side_has() -> None:
     row = RowChange(on_cpu_in("dedupe", 0.05), on_cpu_in("render", 0.001))
 
     assert row.title == "on CPU"
+
+
+def test_a_side_is_not_given_work_that_only_the_other_side_did() -> None:
+    compiling, running = on_cpu_in("plan", 0.4, "JIT-compiling a query"), on_cpu_in("scan", 0.001)
+
+    assert RowChange(compiling, running).title == "on CPU (before: JIT-compiling a query)"
+    assert RowChange(running, compiling).title == "on CPU (after: JIT-compiling a query)"
 
 
 def test_a_row_keeps_the_function_that_both_sides_have() -> None:

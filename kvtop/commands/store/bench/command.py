@@ -33,7 +33,7 @@ Options after -- go to pyperf. A full run takes several minutes, and half as lon
   kvtop bench cluster -- --help                          list pyperf's options
 
 Exit codes with --fail-on: 0 if no benchmark is past the limit; 1 if one is past it and the change
-is significant; 2 if one is past it but the change may be noise, or on bad usage.
+is significant; 2 if the results are too noisy to tell, or on bad usage.
 """
 
 

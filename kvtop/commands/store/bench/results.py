@@ -11,7 +11,7 @@ from statistics import fmean
 import pyperf  # type: ignore[import-untyped]
 from msgspec import Struct
 
-from kvtop.cli.gate_status import GateStatus, overall_status
+from kvtop.cli.gate_status import GateStatus, hidden_change, overall_status
 from kvtop.commands.store.bench.latencies import stored_latencies
 from kvtop.config.settings import UsageError
 from kvtop.model.profile.statistics import (
@@ -139,12 +139,19 @@ def _verdict(change: Difference, alpha: float) -> str:
 def _check_limit(changes: Mapping[str, Difference], percent: float, alpha: float) -> GateStatus:
     statuses, items = [], []
     for name, change in changes.items():
-        if change.delta <= percent / 100 * change.before.value:
+        status, text = GateStatus.INCONCLUSIVE, f"{change.relative:+z.1%} per operation"
+        if change.delta > percent / 100 * change.before.value:
+            text += f", past the limit of {percent:g}%"
+            if _is_significant(change, alpha):
+                status = GateStatus.FAIL
+            else:
+                text += ", which may be noise"
+        elif hidden := hidden_change(change.before, change.after, percent / 100):
+            text += f", but noise could hide up to {hidden.size:+z.1%}"
+        else:
             continue
-        text = f"{change.relative:+z.1%} per operation, past the limit of {percent:g}%"
-        status = GateStatus.FAIL if _is_significant(change, alpha) else GateStatus.INCONCLUSIVE
         if status is GateStatus.INCONCLUSIVE:
-            text += f", which may be noise; {_ADVICE}"
+            text += f"; {_ADVICE}"
             print(f"kvtop: {name} is inconclusive: {text}.", file=sys.stderr)
         statuses.append(status)
         items.append(Item(status.upper(), f"{name}: {text}"))

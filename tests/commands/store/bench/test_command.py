@@ -93,6 +93,15 @@ def test_a_noisy_change_past_the_limit_is_inconclusive(tmp_path: Path, capfd: Ca
     assert "write is inconclusive: +29.0%" in capfd.readouterr().err
 
 
+def test_a_noisy_change_within_the_limit_is_inconclusive(tmp_path: Path, capfd: Capture) -> None:
+    before = fake_results(tmp_path / "before.json", {"write": 1.0}, noise=0.7)
+    now = fake_results(tmp_path / "now.json", {"write": 1.02}, noise=0.7)
+
+    assert compare(before, now, 5) == 2
+
+    assert "+2.0% per operation, but noise could hide up to +" in capfd.readouterr().err
+
+
 def test_a_gate_refuses_a_benchmark_without_a_baseline(tmp_path: Path, capfd: Capture) -> None:
     before = fake_results(tmp_path / "before.json", {"cluster.write.1": 1.0})
 
