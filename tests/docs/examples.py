@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from kvtop.commands.watch.command import INDEX
 from tests.environment import KERNEL_SAMPLES, needs, needs_tool
 
 SERVICE = "@SERVICE@"
@@ -63,6 +64,10 @@ _WATCH = {"kvtop watch": "kvtop watch --output-dir data"}
 """A replacement that keeps the output of ``kvtop watch`` in the sandbox. Root's default directory
 is outside it."""
 _WATCH_BRIEFLY = "kvtop watch 4211 --output-dir data --duration 4"
+_WATCH_UNTIL_INCIDENT = (
+    "kvtop watch 4211 --output-dir data --on 'memory>1MB' & "
+    f"until grep -qs memory data/{INDEX}; do sleep 0.2; done; kill $!; wait"
+)
 _SCRAPE = (
     'until python -c "import urllib.request as u; '
     "print(u.urlopen('http://127.0.0.1:7001/metrics').read().decode())\" 2> /dev/null "
@@ -127,7 +132,7 @@ HELP_EXAMPLES = {
     "kvtop watch --list": Expected(
         r"memory",
         replace=_WATCH,
-        before=f"{_WATCH_BRIEFLY} --on 'memory>1MB'",
+        before=_WATCH_UNTIL_INCIDENT,
         marks=[SLOW],
     ),
     "kvtop DIR --at 03:12": _shown(
