@@ -82,6 +82,7 @@ def moments_at(size: Size) -> list[Moment]:
     return asyncio.run(replay(size))
 
 
+@pytest.mark.slow
 @ALL_SIZES
 def test_the_panes_stay_in_place(size: Size) -> None:
     assert len({moment.regions for moment in moments_at(size)}) == 1

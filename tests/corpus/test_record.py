@@ -18,6 +18,7 @@ TOOLS = "perf", "g++", "ip", "unshare", "zopfli"
 
 
 @pytest.mark.live
+@pytest.mark.slow
 @needs(PID_NAMESPACES)
 @pytest.mark.skipif(
     not all(shutil.which(tool, path=SYSTEM_PATH) for tool in TOOLS),

@@ -251,6 +251,7 @@ async def test_a_hotspot_leads_perf_top_and_the_headline_after_five_seconds() ->
         assert "since the hotspot" in replay.header
 
 
+@pytest.mark.slow
 async def test_a_hotspot_is_gone_six_seconds_after_its_removal() -> None:
     async with replay_of(CASES["demo-hotspot-ends"]) as replay:
         await replay.go_to(replay.time_of(MarkerKind.HOTSPOT_REMOVED) + 6)
@@ -279,6 +280,7 @@ async def choose_on_timeline(replay: Replay, time: float) -> None:
     await replay.press("enter")
 
 
+@pytest.mark.slow
 async def test_a_moment_on_the_timeline_has_the_diagnosis_that_it_had_live() -> None:
     async with replay_of(CASES["demo-hotspot-ends"]) as replay:
         slow_at = replay.time_of(MarkerKind.HOTSPOT) + 5

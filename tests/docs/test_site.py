@@ -29,6 +29,7 @@ def test_the_site_has_navigation_and_search(tmp_path: Path) -> None:
     assert "dashboard.gif" in (tmp_path / "index.html").read_text()
 
 
+@pytest.mark.slow
 def test_a_broken_link_fails_the_build(tmp_path: Path) -> None:
     source = tmp_path / "source"
     shutil.copytree(ROOT, source, ignore=shutil.ignore_patterns(".*", "build", "tests", "*.kvtop"))

@@ -68,6 +68,7 @@ def test_the_profile_stays_on_screen_after_the_target_exits(
         Footprint(tuple(children)).assert_gone()
 
 
+@pytest.mark.slow
 def test_an_idle_program_shows_no_percentages(tmp_path: Path) -> None:
     code = "import socket; socket.create_server(('127.0.0.1', 0)).accept()"
     # A server is only called idle if its requests can be measured.

@@ -74,6 +74,7 @@ async def test_a_process_without_its_main_thread_can_be_attached_to(pid: int) ->
     assert reports[-1]["usage"][0]["status"] != "zombie"
 
 
+@pytest.mark.slow
 def test_a_command_runs_on_after_its_main_thread_has_exited(program: Path) -> None:
     report = json.loads(kvtop("--once", "--json", "--full", "--", program, "2").stdout)
 

@@ -104,6 +104,7 @@ def test_a_command_has_its_hot_line_and_all_samples(counters: Counters, program:
     assert any(HOT_LINE in finding["text"] for finding in report["findings"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("counters", [Counters.ORDINARY, Counters.HYBRID], indirect=True)
 def test_cycles_are_sampled_on_request(counters: Counters, program: Path) -> None:
     report = report_of("--once", "--json", "--full", "-e", "cycles", "--", program, "3")
@@ -154,6 +155,7 @@ def counted(report: Report, event: str) -> set[str]:
     return {reading["label"] for reading in readings if reading["value"]}
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("sixteen_cpus")
 @pytest.mark.parametrize("counters", [Counters.ORDINARY], indirect=True)
 def test_a_large_machine_only_adds_rows_to_an_attached_program(
@@ -171,6 +173,7 @@ def test_a_large_machine_only_adds_rows_to_an_attached_program(
     assert counted(report, "task-clock") == counted(report, "cycles")
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("sixteen_cpus")
 @pytest.mark.parametrize("counters", [Counters.ORDINARY], indirect=True)
 def test_a_large_machine_only_adds_rows_to_the_demo(counters: Counters) -> None:
@@ -202,6 +205,7 @@ async def test_many_workers_share_one_perf_stat(counters: Counters) -> None:
     assert labels_with("cycles") == {ALL_TARGETS}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("counters", [Counters.ORDINARY, Counters.HYBRID], indirect=True)
 def test_stat_counts_each_event_once(counters: Counters, program: Path) -> None:
     report = parse_valid(STAT, kvtop("stat", "--json", "--", program, "2").stdout)

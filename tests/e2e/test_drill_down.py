@@ -44,6 +44,7 @@ def process(tmp_path: Path) -> Iterator[subprocess.Popen[bytes]]:
         yield process
 
 
+@pytest.mark.slow
 @needs_perf
 def test_a_user_drills_down_from_the_flamegraph_to_the_hot_instruction(
     process: subprocess.Popen[bytes], tmp_path: Path

@@ -175,6 +175,7 @@ def test_a_command_that_is_too_short_to_be_sampled_is_not_a_failure() -> None:
     assert "exited with code 0" in error
 
 
+@pytest.mark.slow
 def test_a_command_that_only_sleeps_is_not_called_too_short() -> None:
     code, _, error = run_kvtop("--once", "--json", "--", "sleep", "1")
 
@@ -182,6 +183,7 @@ def test_a_command_that_only_sleeps_is_not_called_too_short() -> None:
     assert "ended too soon" not in error
 
 
+@pytest.mark.slow
 def test_a_program_that_exits_immediately_is_not_called_idle_by_a_late_report() -> None:
     code, _, error = run_kvtop("--json", "--refresh", "4", "--", "false")
 

@@ -145,6 +145,7 @@ async def test_a_viewer_returns_after_bg_and_fg(tmp_path: Path) -> None:
         shell.foreground("compute")
 
 
+@pytest.mark.slow
 @needs_perf
 async def test_a_dashboard_in_the_background_runs_without_writing(tmp_path: Path) -> None:
     with open_shell(BASH, tmp_path) as shell:

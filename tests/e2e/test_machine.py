@@ -72,6 +72,7 @@ def test_enter_leads_to_the_source_line_and_escape_leaves_no_helper(tmp_path: Pa
         assert terminal.wait_exit() == 0
 
 
+@pytest.mark.slow
 def test_the_demo_goes_on_below_the_machine_screen(tmp_path: Path) -> None:
     with Terminal(KVTOP, 120, 40, tmp_path) as terminal:
         terminal.wait_for("(?s)leader.*m machine")

@@ -83,6 +83,7 @@ def prometheus(directory: Path, port: int, target: int) -> Iterator[Callable[[st
         yield lambda expression: wait_for(lambda: query(expression))
 
 
+@pytest.mark.slow
 @needs_prometheus
 @needs_promtool
 @needs_bpf

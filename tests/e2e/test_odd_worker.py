@@ -96,6 +96,7 @@ def test_a_worker_that_only_leaks_is_found(tmp_path: Path) -> None:
         wait_for_finding(master, True, "(PID)")
 
 
+@pytest.mark.slow
 def test_a_report_says_how_many_threads_were_summed(tmp_path: Path) -> None:
     with pool(tmp_path, "threads", "block") as master:
         command = [*KVTOP, "--once", "--full", "--duration", "8", str(master.pid)]

@@ -84,6 +84,7 @@ def record(command: Sequence[str | Path], recording: Path, environment: dict[str
     return output_of([*KVTOP, "--once", "--json", "-o", recording, "--", *command], environment)
 
 
+@pytest.mark.slow
 @needs_perf
 @needs_tool("gcc")
 @pytest.mark.parametrize(

@@ -77,6 +77,7 @@ def test_connected_processes_get_members_and_links_but_no_leader(processes: Proc
     assert len(report["links"]) == 4
 
 
+@pytest.mark.slow
 @needs_bpf
 def test_a_member_that_serves_only_its_peers_is_not_idle(processes: Processes) -> None:
     leader, follower, _ = processes.cluster()
@@ -107,6 +108,7 @@ def test_a_process_that_is_no_member_has_no_links(processes: Processes) -> None:
     assert len(report["links"]) == 2 and f"({unselected.pid})" not in str(report["links"])
 
 
+@pytest.mark.slow
 def test_a_member_that_stops_reading_hangs(processes: Processes) -> None:
     members = processes.cluster()
     members[2].tell("hang")
@@ -114,6 +116,7 @@ def test_a_member_that_stops_reading_hangs(processes: Processes) -> None:
     report_that_says(rf"\({members[2].pid}\) hangs; 2 of 3 nodes available", *attach(members))
 
 
+@pytest.mark.slow
 @needs_own_network
 def test_a_full_link_is_not_nagles_algorithm(processes: Processes, in_network: list[str]) -> None:
     members = processes.cluster(in_network)
@@ -125,6 +128,7 @@ def test_a_full_link_is_not_nagles_algorithm(processes: Processes, in_network: l
     assert "Nagle" not in str(report["findings"])
 
 
+@pytest.mark.slow
 @needs_own_network
 @needs_tool("nft")
 @pytest.mark.parametrize(
@@ -158,6 +162,7 @@ def start_with_client(
     return "-p", str(pids[0])
 
 
+@pytest.mark.slow
 @needs_bpf
 @needs_own_network
 @needs_tool("g++")
@@ -191,6 +196,7 @@ def test_the_fault_of_a_store_in_go_is_named(
     report_that_says(pattern, *start_with_client(processes, in_network, go_store, *options.split()))
 
 
+@pytest.mark.slow
 @needs_bpf
 @needs_own_network
 @needs_tool("g++")

@@ -77,6 +77,7 @@ def first_finding(pid: int, port: int) -> str:
     return str(json.loads(output)["findings"][0]["text"])
 
 
+@pytest.mark.slow
 @needs_tool(str(PHP_FPM or "php-fpm"))
 @needs_tool("nginx")
 def test_php_fpm_behind_nginx(tmp_path: Path) -> None:

@@ -101,6 +101,7 @@ def test_no_other_process_is_examined_with_zero_hops(chain: tuple[int, int]) -> 
     assert "wait_for_stock" not in output
 
 
+@pytest.mark.slow
 def test_requests_are_not_traced_on_request(chain: tuple[int, int]) -> None:
     front, _ = chain
 

@@ -44,6 +44,7 @@ def test_cpu_samples_reach_main_and_the_start_of_a_thread(tmp_path: Path) -> Non
     assert "incomplete stacks" not in report
 
 
+@pytest.mark.slow
 def test_stacks_that_are_left_to_perf_are_said_to_be_cut(tmp_path: Path) -> None:
     with processes((server(tmp_path), "copy")) as (process,):
         assert read_line(process)

@@ -88,6 +88,7 @@ def no_libtraceevent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     put_first_in_path(perf.parent, monkeypatch)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("no_libtraceevent")
 def test_the_doctor_names_a_missing_libtraceevent() -> None:
     check = doctor_check("libtraceevent")

@@ -98,6 +98,7 @@ def test_a_search_in_a_zoom_counts_hidden_frames_and_says_so(page, demo, folded)
     assert "hidden frames" in page.locator("#matched").text_content()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", ["leader node0", "followers"])
 def test_the_demo_is_grouped_by_role(page, demo, folded, role):
     page.goto(demo.as_uri())

@@ -50,6 +50,7 @@ def text_so_far(recording: Path) -> str:
     return text.decode(errors="replace")
 
 
+@pytest.mark.slow
 @needs_perf
 @needs_bpf
 async def test_a_recording_has_neither_its_source_nor_its_other_clients(sandbox: Sandbox) -> None:

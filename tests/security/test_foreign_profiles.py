@@ -58,6 +58,7 @@ def test_paths_in_perf_script_text_are_never_opened(symbol: str, tmp_path: Path)
     assert str(named) not in result.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hang", ["exec sleep 600", "while :; do :; done"])
 def test_perf_is_killed_when_it_makes_no_progress(
     hang: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

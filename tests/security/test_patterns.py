@@ -29,6 +29,7 @@ def test_no_pattern_explodes() -> None:
 
 
 @pytest.mark.live
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "pattern",
     [r"(?:\.(?:part\.\d+|cold)|@+[\w.]+)+$", r"_*(GI_)?_*nanosleep"],

@@ -41,6 +41,7 @@ pytestmark = pytest.mark.live
 QUIET = Start(no_stress=True)
 
 
+@pytest.mark.slow
 async def test_a_paused_or_killed_leader_is_replaced_and_rejoins() -> None:
     async with SupervisedCluster(QUIET) as cluster:
         clerk = Clerk(cluster.connections)

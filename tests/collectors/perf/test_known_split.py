@@ -24,6 +24,7 @@ def samples_in(events: list[Event]) -> int:
     return sum(len(e.samples) for e in events if isinstance(e, SampleBatch))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("graph", ["fp", "dwarf,8192"])
 async def test_shares_are_within_two_points_at_two_thousand_samples(
     tmp_path: Path, graph: str

@@ -160,6 +160,7 @@ async def test_seeking_to_the_end_returns_to_the_whole_run(file: Path, tmp_path:
         assert "whole run" in await shown(pilot, "comma", "full_stop")
 
 
+@pytest.mark.slow
 async def test_every_view_works_on_it(file: Path, tmp_path: Path) -> None:
     """Each view opens, follows a seek, and closes again."""
     app = await opened(file, tmp_path)

@@ -70,6 +70,7 @@ def test_a_real_run_writes_a_result_that_serves_as_a_baseline(tmp_path: Path) ->
     assert result.returncode == 0, result.stderr
 
 
+@pytest.mark.slow
 def test_the_default_run_measures_every_benchmark(tmp_path: Path) -> None:
     saved = tmp_path / "all.json"
     brief = "--processes=1", "--values=1", "--warmups=0", "--loops=16"
