@@ -419,6 +419,25 @@ def test_a_very_deep_stack_opens_at_its_root(page: Page, tmp_path: Path) -> None
     assert page.evaluate(f"0 < {root}.top && {root}.bottom < innerHeight")
 
 
+def test_a_graph_opens_above_a_trunk_that_would_fill_the_window(page: Page, tmp_path: Path) -> None:
+    table, trunk = StackTable(), [f"wrapper{n}" for n in range(60)]
+    show(page, tmp_path, {stack(table, *trunk, name): 5 for name in ("cart", "search")}, table)
+
+    assert 0 < page.locator(box(page, "cart")).bounding_box()["y"] < 720
+
+
+def test_the_legend_has_the_color_of_libc_and_no_box_has_a_stub(page: Page, tmp_path: Path) -> None:
+    table = StackTable()
+    read, other = (
+        table.intern(Frame(name, "libc.so.6", FrameKind.NATIVE)) for name in ("read", "malloc")
+    )
+    show(page, tmp_path, {table.stack_id([read]): 973, table.stack_id([other]): 27}, table)
+
+    shade = page.locator(box(page, "read")).get_attribute("class").split()[1]
+    assert page.locator(f"rect.{shade}").count() == 1
+    assert not [text for text in page.locator("g.box text").all_text_contents() if "…" in text]
+
+
 def test_the_script_shortens_names_like_the_python_code(page: Page) -> None:
     script = Path(svg.__file__).with_name("flamegraph.js").read_text()
     start, end = (

@@ -29,10 +29,10 @@ class _Palette(Struct, frozen=True):
     dark: _Tone
 
 
-# The hues and the dark tones are those of the terminal's flamegraph.
+# The hues and the dark tones are close to those of the terminal's flamegraph.
 _PALETTES = {
     Category.APPLICATION: _Palette((30, 46), light=_Tone(86, 66, 77), dark=_Tone(78, 56, 68)),
-    Category.LIBRARY: _Palette((172, 236), light=_Tone(64, 64, 85), dark=_Tone(72, 62, 78)),
+    Category.LIBRARY: _Palette((178, 222), light=_Tone(64, 64, 85), dark=_Tone(60, 58, 74)),
     Category.KERNEL: _Palette((268, 284), light=_Tone(60, 73, 83), dark=_Tone(46, 62, 72)),
     Category.INTERPRETER: _Palette((146, 172), light=_Tone(26, 74, 82), dark=_Tone(26, 58, 66)),
     Category.UNSYMBOLIZED: _Palette((220, 230), light=_Tone(8, 72, 79), dark=_Tone(11, 57, 64)),

@@ -12,6 +12,9 @@
   const BUTTON_HEIGHT = 24;
   const BUTTON_GAP = 6;
   const MIN_BOX_WIDTH = 0.4;
+  const MIN_LENGTH_OF_CUT_NAME = 5; // Four letters and an ellipsis. Fewer identify nothing.
+  const MIN_SHARE_OF_TRUNK = 0.8; // The trunk is the outer frames that nearly all stacks share.
+  const SHADE_OF_LEGEND = 6; // The middle shade, which libc and the standard library have.
   const HEADER_LINE_HEIGHT = 17;
   const PRINTED_WIDTH = 900; // A report scales this down to the paper, where labels get 7 points.
 
@@ -300,10 +303,11 @@
   const truncate = (text, columns) =>
     (columnsOf(text) <= columns ? text : `${text.slice(0, lengthThatFits(text, columns - 1))}…`);
 
-  // Shortens a function's name to `columns`. The result is empty if fewer than 3 characters fit.
+  // Shortens a function's name to `columns`. The result is empty if too little of it fits.
   function nameWithin(symbol, columns) {
     for (let length = columns; length >= 3; length--) {
       const name = shorten(symbol, length);
+      if (name.endsWith("…") && length < MIN_LENGTH_OF_CUT_NAME) break;
       if (columnsOf(name) <= columns) return name;
     }
     return "";
@@ -859,7 +863,7 @@
     return [...new Set(frames.map((frame) => frame.category))]
       .filter((category) => CATEGORY_NAMES[category])
       .sort()
-      .map((category) => [`k${category}s3`, CATEGORY_NAMES[category]]);
+      .map((category) => [`k${category}s${SHADE_OF_LEGEND}`, CATEGORY_NAMES[category]]);
   }
 
   // Draws the legend, the notes and the key help. Returns the y coordinate at which they end.
@@ -1243,7 +1247,17 @@
     });
   }
 
+  // A server's framework can fill the window, so go on to where the time divides.
+  function scrollPastTrunk() {
+    const isTrunk = (node) => drawnWeight(node) >= MIN_SHARE_OF_TRUNK * drawnWeight(nodes[0]);
+    let end = nodes[0];
+    for (let node = end; node; node = drawnChildren(node).find(isTrunk)) end = node;
+    const [callee] = drawnChildren(end);
+    if (callee) scrollIntoView(callee);
+  }
+
   restoreFromUrl();
   // A flamegraph is read from its root, so a tall one opens at the bottom.
   if (isStandalone && !state.zoomed && !state.icicle && pageHeight > innerHeight) scrollTo(0, pageHeight);
+  if (isStandalone && !state.zoomed) scrollPastTrunk();
 })();

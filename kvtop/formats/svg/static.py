@@ -34,7 +34,7 @@ _NOTE_CHARACTER_WIDTH = 6.65
 _TITLE_CHARACTER_WIDTH = 9.5
 """A generous mean, because the title's font is proportional."""
 _LABEL_PADDING = 6.8
-_MIN_LABEL_LENGTH = 3
+_MIN_LABEL_LENGTH, _MIN_LENGTH_OF_CUT_NAME = 3, 5
 _MIN_BOX_WIDTH = 0.5
 _BOX_GAP = 0.8
 _MIN_WIDTH_FOR_GAP = 3
@@ -168,7 +168,8 @@ def _name_within(symbol: str, width: float) -> str:
     """Shorten a name to fit into a box. East Asian characters take two columns each."""
     columns = _columns_of_box(width)
     names = (shorten(symbol, length) for length in range(columns, _MIN_LABEL_LENGTH - 1, -1))
-    return next((name for name in names if cell_len(name) <= columns), "")
+    name = next((name for name in names if cell_len(name) <= columns), "")
+    return "" if name.endswith("…") and len(name) < _MIN_LENGTH_OF_CUT_NAME else name
 
 
 def _wrap(text: str, character_width: float) -> list[str]:
