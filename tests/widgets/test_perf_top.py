@@ -198,14 +198,14 @@ async def test_a_main_call_gets_the_room_of_qualifiers_and_directories(tmp_path:
         assert "run_query → sqlite3_step" in widget_text(pane)
 
 
-@pytest.mark.parametrize(("others", "is_named"), [(10, True), (45, False)])
-async def test_a_caller_is_named_only_if_it_is_almost_the_only_one(
-    tmp_path: Path, others: int, is_named: bool
+@pytest.mark.parametrize(("others", "note"), [(10, "from yield_to"), (45, "55% from yield_to")])
+async def test_a_caller_has_its_share_unless_it_is_almost_the_only_one(
+    tmp_path: Path, others: int, note: str
 ) -> None:
     scenario = cpu_bound().cpu_samples(55, "yield_to app", "swapcontext libc.so.6")
     scenario.cpu_samples(others, "resume app", "swapcontext libc.so.6")
     async with shown(scenario, tmp_path) as pane:
-        assert ("from yield_to" in widget_text(pane)) is is_named
+        assert f"swapcontext {note} " in widget_text(pane)
 
 
 async def test_a_bar_is_divided_into_own_code_libraries_and_the_kernel(tmp_path: Path) -> None:
