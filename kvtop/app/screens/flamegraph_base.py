@@ -209,8 +209,9 @@ class GraphScreen(ProfileScreen):
         all_counts = (counts for raw in self._raw_groups.values() for counts in raw.values())
         self._held.pin(stack for counts in all_counts for stack in counts)
         trimmed = trim_groups(table, self._raw_groups[graph], all_frames)
+        graph.state.hidden_callers = {}
         if not all_frames:
-            trimmed = without_boilerplate(table, trimmed)
+            trimmed, graph.state.hidden_callers = without_boilerplate(table, trimmed)
         parts = [*caption, "all frames" if all_frames else ""]
         graph.hides_frames = not all_frames
         graph.state.set_untrimmed({} if all_frames else self._raw_groups[graph])

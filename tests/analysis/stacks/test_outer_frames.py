@@ -195,7 +195,7 @@ def test_a_snapshot_has_no_rows_for_a_script_that_only_calls_main(
         for names, weight in profile.items()
     }
 
-    inner = without_boilerplate(table, {"": counts})[""]
+    inner = without_boilerplate(table, {"": counts})[0][""]
 
     assert {" ".join(symbols_of(table, stack)) for stack in inner} == shown
     assert sum(inner.values()) == sum(counts.values())
@@ -209,7 +209,7 @@ def test_a_snapshot_hides_middleware_that_pushes_the_view_off_the_screen(
     frames = [*(middleware(f"layer{depth}") for depth in range(layers)), app("view")]
     counts = {table.stack_id(list(map(table.intern, frames))): 9}
 
-    [inner] = without_boilerplate(table, {"": counts})[""]
+    [inner] = without_boilerplate(table, {"": counts})[0][""]
 
     assert len(table.frames(inner)) == rows
 
@@ -224,3 +224,15 @@ def test_main_gets_no_row_below_the_box_of_its_group() -> None:
         "[hidden frames]": 20,
         "put": 80,
     }
+
+
+def test_a_tower_that_the_first_samples_lacked_keeps_its_place_too() -> None:
+    table = StackTable()
+    outer = OuterFunctions(table, rows=2)
+    first = {stack(table, "wrap", "serve", "parse"): 100}
+    outer.hide_in({"": first})
+
+    outer.hide_in({"": {**dict.fromkeys(first, 190), stack(table, "wrap", "audit"): 10}})
+
+    wrap, audit = table.frames(stack(table, "wrap", "audit"))
+    assert outer.hidden_callers[audit] == [wrap]
