@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from itertools import pairwise
-from math import inf
+from math import ceil, inf
 from operator import itemgetter, sub
 from typing import TypeVar
 
@@ -204,6 +204,51 @@ def activity_metric(
         if intervals[-1].label in included
     )
     return [point for point in points if point[0] >= start]
+
+
+def activity_rate(
+    state: RunState,
+    metric: Callable[[ProcessActivity], float | None],
+    start: float,
+    label: str | None = None,
+) -> Points:
+    """Return the sum of a per-second metric that is computed from each process's readings of /proc.
+
+    An idle or expensive process is read only every 10 or 15 s. Each reading counts for the whole
+    interval that it covers, and the last one of a running process counts until the next is overdue.
+    """
+    processes = state.activity.processes.values()
+    included = set(shown_labels(state, (readings[-1].label for readings in processes), label))
+    running = {target.pid for target in state.targets.values()}
+    spans = []
+    for readings in processes:
+        if (last := readings[-1]).label not in included:
+            continue
+        for reading in _since(readings, start, with_previous=True):
+            end = reading.time
+            if reading is last and last.pid in running:
+                end = max(end, min(state.newest, end + MAX_SLOWED_AGE_SECONDS))
+            if end > start and (rate := metric(reading)) is not None:
+                spans.append((max(start, reading.time - reading.interval), end, rate))
+    return _sum_of_spans(spans)
+
+
+def _sum_of_spans(spans: Iterable[tuple[float, float, float]]) -> Points:
+    """Add up rates that are given as (start, end, rate). A time without a span is None."""
+    in_ms = [(round(_MS_PER_SECOND * a), round(_MS_PER_SECOND * b), rate) for a, b, rate in spans]
+    edges = sorted({edge for first, last, _ in in_ms for edge in (first, last)})
+    index_of = {edge: index for index, edge in enumerate(edges)}
+    sums: list[float | None] = [None] * len(edges)
+    for first, last, rate in in_ms:
+        for index in range(index_of[first] + 1, index_of[last] + 1):
+            sums[index] = (sums[index] or 0.0) + rate
+    points: list[tuple[float, float | None]] = [(edge / _MS_PER_SECOND, None) for edge in edges[:1]]
+    for (first, last), total in zip(pairwise(edges), sums[1:], strict=True):
+        # A chart takes a long time without a point for a gap.
+        steps = ceil((last - first) / _MS_PER_SECOND / MAX_AGE_SECONDS)
+        times = (first + (last - first) * step / steps for step in range(1, steps + 1))
+        points += ((time / _MS_PER_SECOND, total) for time in times)
+    return points
 
 
 def machine_metric(

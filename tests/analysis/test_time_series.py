@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from kvtop.analysis.time_series import (
+    activity_rate,
     cpu_cores,
     fdatasync_rate,
     latest,
@@ -14,6 +15,7 @@ from kvtop.model.events import (
     CounterReading,
     NodeState,
     NodeStatus,
+    ProcessActivity,
     ProcessUsage,
     Role,
     Target,
@@ -129,3 +131,14 @@ def test_the_memory_of_an_exited_child_is_not_added_to_that_of_the_next() -> Non
         state.apply(ProcessUsage(START + pid, child.label, pid, 0.0, 6000, 1, "running"))
 
     assert [size for _, size in resident_bytes(state, START)] == [6000, 6000, 6000]
+
+
+def test_a_rare_reading_counts_for_the_time_before_it() -> None:
+    state = make_state(has_cluster=False)
+    for second in range(1, 11):
+        state.apply(ProcessActivity(START + second, 1.0, "busy", 1))
+    state.apply(ProcessActivity(START + 10, 10.0, "quiet", 2))
+
+    points = activity_rate(state, lambda reading: 1.0, START)
+
+    assert points == [(START, None), *((START + second, 2.0) for second in range(1, 11))]

@@ -171,7 +171,7 @@ async def test_the_charts_and_perf_stat_cover_the_time_window(service: Run) -> N
         dashboard = service.app.shown.dashboard
         texts = list(map(widget_text, (dashboard.cpu, dashboard.memory, dashboard.perf_stat)))
 
-    assert all(" -30 s " in text for text in texts)
+    assert all(re.search(" (-|last )30 s ", text) for text in texts)
 
 
 async def test_a_small_terminal_shows_the_latencies_beside_the_throughput(cluster: Run) -> None:

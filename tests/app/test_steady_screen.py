@@ -17,6 +17,7 @@ from kvtop.config.settings import Config
 from kvtop.formats.recording.reader import Recording
 from kvtop.model.profile.frames import Frame
 from kvtop.session.replay import ReplaySession
+from kvtop.widgets.flamegraph.widget import Flamegraph
 from kvtop.widgets.perf_top import Mode
 from tests.widgets.render import screen_text, widget_text
 
@@ -49,13 +50,13 @@ def observe(app: KvtopApp, dashboard: DashboardScreen) -> Moment:
     top, nodes = (
         widget_text(pane).splitlines() for pane in (dashboard.perf_top, dashboard.targets)
     )
-    graph = dashboard.flamegraph
+    graph, below_header = dashboard.flamegraph, screen_text(app).partition("\n")[2]
     roots = (box for box in graph.state.layout.boxes_in(1) if not box.merged)
     return Moment(
         regions=tuple(pane.region for pane in dashboard.query(".placed") if pane.display),
         column_titles=(top[1], nodes[1]),
         counter_names=tuple(row.name for row in dashboard.perf_stat.shown),
-        axis_labels=tuple(re.findall(r" -[\d.]+ (?:s|min) ", screen_text(app))),
+        axis_labels=tuple(re.findall(r" (?:-|last )([\d.]+ (?:s|min)) ", below_header)),
         tab=dashboard.perf_top.mode,
         first_row=graph.first_row,
         roots=tuple(graph.state.tree.frame_at(box.node) for box in roots),
@@ -103,7 +104,7 @@ def test_perf_stat_keeps_its_rows(size: Size) -> None:
 
 @ALL_SIZES
 def test_the_time_axis_keeps_its_length(size: Size) -> None:
-    assert {label for moment in moments_at(size) for label in moment.axis_labels} == {" -30 s "}
+    assert {label for moment in moments_at(size) for label in moment.axis_labels} == {"30 s"}
 
 
 @ALL_SIZES
@@ -129,3 +130,51 @@ def test_no_two_roots_of_the_flamegraph_change_places(size: Size) -> None:
 
     assert pairs
     assert not {(left, right) for left, right in pairs if (right, left) in pairs}
+
+
+class Graph(NamedTuple):
+    """What a flamegraph showed after 20 s."""
+
+    names: int
+    """The number of boxes with a name."""
+    pairs: set[tuple[Frame, Frame]]
+    """The (left, right) pairs of the outermost functions of the leader."""
+
+
+def read_graph(graph: Flamegraph) -> Graph:
+    tree, layout = graph.state.tree, graph.state.layout
+    leader, *_ = layout.boxes_in(1)
+    outermost = (box for box in layout.boxes_in(2) if box.x1 <= leader.x1 and not box.merged)
+    rows = widget_text(graph).splitlines()[1 : 1 + graph.visible_rows]
+    below_roles = "\n".join(rows[2 - graph.first_row :])
+    names = len(re.findall(r"[A-Za-z][\w.…]{2,}", below_roles))
+    return Graph(names, set(combinations((tree.frame_at(box.node) for box in outermost), 2)))
+
+
+async def pane_and_snapshot(size: Size) -> tuple[Graph | None, Graph]:
+    session = ReplaySession(Config(), Recording.open(RECORDING))
+    await session.start()
+    session.seek(session.now + 20)
+    app = KvtopApp(session)
+    async with app.run_test(size=size) as pilot:
+        app.tick()
+        await pilot.pause()
+        graph = app.shown.dashboard.flamegraph
+        pane = read_graph(graph) if graph.display else None
+        await pilot.press("f")
+        await pilot.pause()
+        return pane, read_graph(app.screen.flamegraph)
+
+
+async def test_the_snapshot_keeps_the_order_of_the_pane() -> None:
+    pane, snapshot = await pane_and_snapshot((120, 40))
+
+    assert pane.pairs & snapshot.pairs
+    assert not {(left, right) for left, right in pane.pairs if (right, left) in snapshot.pairs}
+
+
+async def test_the_flamegraphs_of_the_demo_have_enough_names() -> None:
+    pane, _ = await pane_and_snapshot((120, 40))
+    _, small_snapshot = await pane_and_snapshot((80, 24))
+
+    assert pane.names >= 30 and small_snapshot.names >= 35

@@ -54,7 +54,7 @@ async def rows(state: RunState, directory: Path, scope: Scope | None = None) -> 
         await run.press("6")
         lines = widget_text(run.app.shown.dashboard.perf_stat).splitlines()[1:-1]
     table = takewhile(lambda line: line.strip("│ ") and "┈" not in line, lines)
-    return [" ".join(re.sub(rf"│|{CURVE}|-[\d.]+ s ", " ", line).split()) for line in table]
+    return [" ".join(re.sub(rf"│|{CURVE}|last [\d.]+ s ", " ", line).split()) for line in table]
 
 
 async def rates(state: RunState, directory: Path, scope: Scope | None = None) -> list[str]:
@@ -134,7 +134,11 @@ async def test_the_mark_of_an_estimate_does_not_touch_a_long_name(
     state = state_with_targets("a")
     count(state, "a", "context-switches", switches, running=0.5)
 
-    assert await rates(state, tmp_path) == [f"context-switches {value}"]
+    pane = PerfStatPane(Run(tmp_path, state=state).app.shown)
+    async with WidgetApp(pane).run_test(size=(36, 7)) as pilot:
+        await pilot.pause()
+
+        assert re.search(f"context-switches +{value}", widget_text(pane))
 
 
 async def test_a_reading_counts_only_for_its_time_in_the_window(tmp_path: Path) -> None:
@@ -235,7 +239,7 @@ async def test_other_counters_get_large_graphs_before_user_and_system_time(tmp_p
     async with WidgetApp(pane).run_test(size=(60, 18)) as pilot:
         await pilot.pause()
 
-        titles = re.findall(r"(\S+) ┈", widget_text(pane))
+        titles = re.findall(r"([a-z-]+) ┈", widget_text(pane))
 
     assert titles[:2] == ["task-clock", "page-faults"]
 
@@ -374,7 +378,7 @@ async def test_memory_is_not_shown_as_a_rate(tmp_path: Path) -> None:
     state = state_with_targets("a")
     state.apply(ProcessUsage(START + 1, "a", 1, 0.0, 64_000_000, 1, "running"))
 
-    assert "memory 64 MB now" in await rows(state, tmp_path)
+    assert "memory: 64 MB in use" in await rows(state, tmp_path)
 
 
 async def test_a_long_name_is_shown_whole(tmp_path: Path) -> None:
@@ -418,3 +422,33 @@ async def test_the_totals_of_proc_include_readings_that_are_no_longer_kept(tmp_p
 
     assert lines[2:4] == ["user time 200 ms 400 s", "system time 100 ms 200 s"]
     assert "run queue 10 ms 20.0 s" in lines
+
+
+@pytest.mark.parametrize("long_reading_ends", [20, 40], ids=["in the middle", "not read yet"])
+async def test_a_rare_reading_of_proc_leaves_no_hole_in_a_graph(
+    tmp_path: Path, long_reading_ends: int
+) -> None:
+    state, cpu = state_with_targets("a"), {"user_seconds": 0.2}
+    for second in range(1, 36):
+        count(state, "a", "task-clock", 200, second)
+        if second == long_reading_ends:
+            state.apply(process_activity(START + second, 10.0, "a", 1, user_seconds=2.0))
+        elif not long_reading_ends - 10 < second < long_reading_ends:
+            state.apply(process_activity(START + second, 1.0, "a", 1, **cpu))
+    pane = PerfStatPane(Run(tmp_path, state=state).app.shown)
+    async with WidgetApp(pane).run_test(size=(70, 5)) as pilot:
+        await pilot.pause()
+        task_clock, user, *_ = (
+            re.findall(CURVE, line) for line in widget_text(pane).splitlines()[1:]
+        )
+
+    assert len(user) > 25 and user == task_clock
+
+
+async def test_the_two_columns_of_values_stand_apart(tmp_path: Path) -> None:
+    state = state_with_targets("a")
+    count(state, "a", "task-clock", 300)
+    serve(state, 1000, second=1)
+    run = Run(tmp_path, state=state)
+    async with run.app.run_test(size=(120, 40)) as run.pilot:
+        assert re.search(r"300 ms {4,}300 µs", await run.text())

@@ -6,7 +6,12 @@ from enum import IntEnum
 from functools import lru_cache
 from zlib import crc32
 
-from kvtop.model.profile.code_origin import CodeOrigin, code_origin, is_application_event_loop
+from kvtop.model.profile.code_origin import (
+    CodeOrigin,
+    code_origin,
+    is_application_event_loop,
+    is_in_c_library,
+)
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.labels import object_name
 from kvtop.model.profile.packages import installed_package
@@ -54,11 +59,13 @@ def shade_of(frame: Frame) -> int:
     """Return the index of a frame's shade within its category, which is the same in every run.
 
     The functions of a library share a shade. The middle one is kept for the standard library of the
-    program's language. Other functions get their shades by name, so that neighbors differ.
+    program's language and for libc. Other functions get their shades by name, so that neighbors
+    differ.
     """
     if category(frame) is not Category.LIBRARY:
         return _hash(frame.symbol) % SHADES
-    library = installed_package(frame) or (object_name(frame.object) if frame.is_compiled else "")
+    is_other_binary = frame.is_compiled and not is_in_c_library(frame)
+    library = installed_package(frame) or (object_name(frame.object) if is_other_binary else "")
     return (SHADES // 2 + (1 + _hash(library) % (SHADES - 1) if library else 0)) % SHADES
 
 

@@ -12,7 +12,7 @@ from kvtop.widgets.toolkit.scale import round_up
 
 GRID = "┈"
 """Fills the empty cells of a line of a graph's scale."""
-_MIN_WIDTH, _MIN_HEIGHT = 24, 6
+_MIN_WIDTH, _MIN_HEIGHT = 32, 5
 """The size of a tile in a grid, with its title and a blank line above that."""
 _MIN_HEIGHT_OF_SINGLE_TILE = 3
 _GAP = 3
@@ -62,10 +62,11 @@ def _tile(graph: LargeGraph, width: int, height: int) -> list[list[Span]]:
     scale = f" 0–{graph.scale_text(top)}" if highest else ""
     name = fit(f"{graph.name} ", max(0, min(width_of(graph.name) + 1, width - width_of(scale))))
     head = [[(name, "dim"), (GRID * (width - width_of(name + scale)), "faint"), (scale, "dim")]]
-    if height >= _MIN_HEIGHT - 1:
+    if height >= _MIN_HEIGHT:
         head.insert(0, [(" " * width, "")])
     plot_height = height - len(head)
     canvas = BrailleCanvas(width, plot_height)
+    draw = canvas.draw_area if len(curves) == 1 else canvas.draw_line
     for values, style in curves:
-        canvas.draw_line([value and value / top for value in values], style)
+        draw([value and value / top for value in values], style)
     return head + canvas.rows({plot_height - 1: GRID})

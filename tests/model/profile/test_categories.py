@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.model.profile.categories import shade_of
+from kvtop.model.profile.categories import SHADES, shade_of
 from kvtop.model.profile.frames import make_frame, managed_frame
 from kvtop.model.profile.labels import shorten
 from kvtop.model.profile.modules import display_name
@@ -46,3 +46,7 @@ def test_the_top_level_of_a_module_is_named_after_it(file, name):
 
 def test_a_script_is_not_shortened_to_its_suffix():
     assert shorten("inventory.py", 8) == "invento…"
+
+
+def test_libc_has_the_shade_of_the_legend() -> None:
+    assert shade_of(make_frame("read", "libc.so.6")) == SHADES // 2

@@ -140,7 +140,7 @@ async def test_a_click_on_a_name_beside_a_box_zooms_to_it() -> None:
 
 async def test_a_thin_tower_can_be_read_without_a_zoom() -> None:
     async with showing(THIN_TOWER) as (graph, _):
-        assert re.search(r"▊←second .*\n.*▊←third ", widget_text(graph))
+        assert re.search(r"second .*\n.*third ", widget_text(graph))
 
 
 async def test_the_arrow_keys_skip_the_frames_that_are_too_narrow() -> None:

@@ -6,8 +6,9 @@ import pytest
 from rich.color import ColorSystem
 from textual.color import BLACK, WHITE, Color
 
-from kvtop.model.profile.categories import Category
+from kvtop.model.profile.categories import SHADES, Category
 from kvtop.widgets.flamegraph.palette import Emphasis, Palette
+from kvtop.widgets.toolkit.contrast import MIN_CONTRAST, contrast
 
 
 def test_the_legend_shows_a_category_in_the_color_of_the_theme() -> None:
@@ -36,3 +37,27 @@ def test_an_ansi_color_has_a_normal_and_a_bright_shade() -> None:
     fills = (palette.category_style(Category.APPLICATION, shade).fill for shade in (0, 1))
 
     assert [fill.number for fill in fills if fill] == [3, 11]
+
+
+@pytest.mark.parametrize("shade", range(SHADES))
+def test_no_library_is_tinged_with_the_purple_of_the_kernel(shade: int) -> None:
+    palette = Palette({Category.LIBRARY: Color.parse("#62a6ee")}, BLACK, mono=False)
+
+    assert (
+        360 * Color.from_rich_color(palette.category_style(Category.LIBRARY, shade).fill).hsl.h
+        < 215
+    )
+
+
+@pytest.mark.parametrize("emphasis", Emphasis)
+@pytest.mark.parametrize("color", ["#e9b04f", "#62a6ee", "#ae6ec4"])
+def test_the_name_of_a_narrow_box_is_legible_on_it_and_beside_it(
+    color: str, emphasis: Emphasis
+) -> None:
+    background = Color.parse("#16161e")
+    palette = Palette({Category.LIBRARY: Color.parse(color)}, background, mono=False)
+
+    style = palette.category_style(Category.LIBRARY, 0, emphasis, is_narrow=True)
+
+    name, fill = map(Color.from_rich_color, (style.text.color, style.fill))
+    assert min(contrast(name, fill), contrast(name, background)) >= MIN_CONTRAST
