@@ -111,12 +111,7 @@ def kernel_counts(state: RunState) -> Iterator[tuple[SampleFilter, float]]:
         yield SampleFilter(*span, pids=frozenset([pid])), counted
 
 
-def test_cpu_time_is_within_five_percent_of_the_kernels_count(
-    run: Run, request: pytest.FixtureRequest
-) -> None:
-    if run.recording.path.stem in ("syncobj-snapshot", "wordpress-count"):
-        reason = "a traced sum of a second spreads a burst across the first or last reading's edge"
-        request.applymarker(pytest.mark.xfail(reason=reason, strict=True))
+def test_cpu_time_is_within_five_percent_of_the_kernels_count(run: Run) -> None:
     for covered, counted in kernel_counts(run.state):
         slices = timeline_of(run.state).slices(covered)
 

@@ -19,8 +19,10 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
+from math import isclose
 
 from msgspec import Struct, field
+from msgspec.structs import replace
 
 from kvtop.model.events import (
     OTHER_THREADS,
@@ -37,6 +39,8 @@ evenly over the waiting time, the estimated shares are accurate to about five pe
 """
 RESOLUTION_SECONDS = 1e-5
 """The smallest meaningful duration. Anything shorter is rounding error in timestamps."""
+_ERROR_OF_COUNTER_SECONDS = 0.01
+"""How far a thread's CPU counter may lag. The kernel updates it on each tick, at 100 Hz or more."""
 
 
 class Span(Struct, frozen=True):
@@ -121,6 +125,8 @@ def measure(
         measured = _observed_time(thread, span, process.end_of(thread))
         if counted := counters.get(thread.tid):
             listed[thread.tid] = measured
+            if isclose(share_of_reading, 1) and not measured.untraced_seconds:
+                _divide_sums_at_edges(measured, counted.cpu_seconds)
             was_awake = counted.cpu_seconds or counted.run_queue_seconds
             if reading is not None and measured.untraced_seconds and was_awake:
                 # The counters cover the whole reading, traced time included. Scale them to this
@@ -143,6 +149,10 @@ def measure(
     # them individually.
     knows_lives = any(process.threads[tid].has_life_events for tid in listed)
     pool = counters.get(OTHER_THREADS)
+    if pool is not None and reading and not pool.thread_count and reading.threads_started == 0:
+        # There were no other threads. The process's total was read at another moment than the
+        # threads' counters, which have this time in the reading before or after.
+        pool = replace(pool, cpu_seconds=0.0)
     if pool is not None and (others.sampled or not (unlisted or knows_lives)):
         others.untraced_seconds = pool.thread_count * (span.end - span.start)
 
@@ -186,6 +196,46 @@ def _observed_time(thread: ObservedThread, span: Span, thread_end: float) -> Mea
     untraced = end - start - sum(map(measured.seconds_of, measured.traced))
     measured.untraced_seconds = untraced if untraced > RESOLUTION_SECONDS else 0.0
     return measured
+
+
+def _divide_sums_at_edges(measured: MeasuredTime, counted_cpu_seconds: float) -> None:
+    """Give a period as much of the summed CPU time at its edges as the thread's counter shows.
+
+    The tracer sums up short runs over up to a second. If the edge of the period cuts such a sum, a
+    burst on one side of the edge would otherwise be spread over both sides.
+    """
+    missing = counted_cpu_seconds - measured.seconds_in(KernelState.RUNNING, measured.traced)
+    if abs(missing) <= _ERROR_OF_COUNTER_SECONDS:
+        return
+    cut = [
+        interval
+        for interval in measured.traced
+        if interval.is_sum and (interval.start < measured.start or interval.end > measured.end)
+    ]
+    runs = [interval for interval in cut if interval.state is KernelState.RUNNING]
+    waits = [interval for interval in cut if interval.state is not KernelState.RUNNING]
+    gaining, losing = (runs, waits) if missing > 0 else (waits, runs)
+    outside = {interval: interval.seconds - measured.seconds_of(interval) for interval in gaining}
+    inside = {interval: measured.seconds_of(interval) for interval in losing}
+    moved = min(abs(missing), sum(outside.values()), sum(inside.values()))
+    if not moved:
+        return
+    changes = {
+        interval: sign * moved * seconds / sum(weights.values())
+        for sign, weights in ((1, outside), (-1, inside))
+        for interval, seconds in weights.items()
+    }
+    measured.traced = [
+        replace(
+            interval,
+            start=max(interval.start, measured.start),
+            end=min(interval.end, measured.end),
+            seconds=measured.seconds_of(interval) + changes[interval],
+        )
+        if interval in changes
+        else interval
+        for interval in measured.traced
+    ]
 
 
 def _untraced_cpu_seconds(
