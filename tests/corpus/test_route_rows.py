@@ -126,3 +126,11 @@ def test_a_process_without_a_name_does_not_take_the_room_of_a_headlines_line() -
     headline = replay(CONNECTS)["findings"][0]["headline"]
 
     assert headline.endswith("from check_health (documents.py:20)")
+
+
+def test_a_requests_rare_wait_does_not_get_the_stack_of_the_idle_worker() -> None:
+    tables = report_of("ok-wagtail")["requests"]["tables"]
+
+    texts = [line["text"] for table in tables for line in lines_of(table["rows"])]
+
+    assert "blocked in the kernel" in texts

@@ -136,7 +136,8 @@ class StackFinder(Struct, dict=True):
 
         A stack that ends in a known blocking call, such as ``Thread.sleep``, must have been in a
         state that the call can cause. These stacks are assigned first. `_certain_part` infers the
-        states of the other stacks from the time that remains.
+        states of the other stacks from the time that remains, unless another sample of the same
+        stack has shown its state.
         """
         stateless = self._index.of_state(None, None)
         if not stateless:
@@ -150,9 +151,10 @@ class StackFinder(Struct, dict=True):
         # `part` is this stack's share of the measured wait time. `weight` converts measured seconds
         # back to sample weight.
         unassigned, without_known_call = dict(seconds), {}
+        with_state = {sample.stack for sample in self.wait_samples if sample.state is not None}
         for wait_sample, part in divide(sum(seconds.values()), stateless):
             states = self.traits(wait_sample.stack).blocks_in
-            if not states:
+            if not states and wait_sample.stack not in with_state:
                 without_known_call[wait_sample] = stateless[wait_sample]
             # The call's usual state comes first, and gets any time that does not fit into the other
             # states.
