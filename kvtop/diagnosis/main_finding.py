@@ -37,7 +37,8 @@ from kvtop.analysis.outline.model import (
     Part,
     walk,
 )
-from kvtop.analysis.outline.tree import MIN_SHARE_OF_CHAIN
+from kvtop.analysis.outline.tree import MIN_SHARE_OF_CHAIN, MIN_SHARE_OF_END
+from kvtop.analysis.requests.observed import UNNAMED_PROCESS
 from kvtop.analysis.requests.slow_route import SlowRoute
 from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.stacks.runtime_threads import OWN_THREADS
@@ -48,7 +49,7 @@ from kvtop.diagnosis.label_rules import FLAT_PROFILE, SLOW_ENDPOINT, UNLABELED, 
 from kvtop.diagnosis.metrics import command_name
 from kvtop.diagnosis.model import Finding, Kind, OutlineRow, Severity, View
 from kvtop.diagnosis.other_side import other_side, wait_in, waits_for_tick
-from kvtop.diagnosis.places import MIN_SHARE_OF_END, Place, shares_in
+from kvtop.diagnosis.places import Place, shares_in
 from kvtop.diagnosis.pool_callers import pool_callers
 from kvtop.diagnosis.subjects import Subject
 from kvtop.diagnosis.units import percent
@@ -546,7 +547,8 @@ def _route_facts(cause: Cause) -> Iterator[str]:
         yield "Requests of other routes queue behind these."
     if reason is not None and reason.unnamed_runtime:
         yield f"kvtop cannot name {reason.unnamed_runtime} functions."
-    if reason is not None and route.server_pids and not cause.row.is_chatty:
+    is_named = reason is not None and reason.process != UNNAMED_PROCESS
+    if reason is not None and is_named and route.server_pids and not cause.row.is_chatty:
         pid, *others = route.server_pids
         more = f" and {len(others)} more" if others else ""
         yield f"{reason.process} runs on this machine (PID {pid}{more})."

@@ -25,7 +25,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from msgspec.structs import replace
 
 from kvtop.analysis.functions.app_frames import AppFunction
-from kvtop.analysis.outline.call_paths import is_call
+from kvtop.analysis.outline.call_paths import is_application, is_call
 from kvtop.analysis.outline.model import (
     COMPUTING,
     IMPORTING,
@@ -36,7 +36,7 @@ from kvtop.analysis.outline.model import (
     shown,
     walk,
 )
-from kvtop.analysis.outline.tree import MIN_SHARE_OF_CAUSE, outline_of
+from kvtop.analysis.outline.tree import MIN_SHARE_OF_CAUSE, MIN_SHARE_OF_END, outline_of
 from kvtop.model.events import ThreadState
 from kvtop.model.profile.code_origin import is_anonymous
 from kvtop.model.profile.frames import Frame
@@ -122,9 +122,13 @@ def _responsible_for(cause: Part, all_causes: Iterable[Part], outline: Outline) 
     around = [part for part in walk(outline.parts) if part.chain and _contains(part, cause)]
     large = (step for step in reversed(around[1:]) if step.weight > outline.working / 2)
     step = next((step for step in large if _can_be_named(step)), None)
-    if step is None or cause.function.total_share * outline.total > step.weight / 2:
+    if step is None:
         return cause
-    if any(other.weight > step.weight / 2 and _contains(step, other) for other in all_causes):
+    min_share = 1 / 2 if is_application(cause.function.frame) else MIN_SHARE_OF_END
+    if cause.function.total_share * outline.total > min_share * step.weight:
+        return cause
+    inside = (other for other in all_causes if other is not step and _contains(step, other))
+    if any(other.weight > step.weight / 2 for other in inside):
         return cause
     return replace(step, function=step.chain[-1]._replace(total_share=step.weight / outline.total))
 

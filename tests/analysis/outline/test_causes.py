@@ -56,6 +56,19 @@ def test_the_step_with_most_of_the_time_answers_for_its_helper() -> None:
     assert blamed(found) == ["build_menu"]
 
 
+@pytest.mark.parametrize(("share", "expected"), [(36, "parse"), (56, "read_token")])
+def test_a_packages_helper_needs_two_thirds_of_its_caller(share: int, expected: str) -> None:
+    callers = [package("merge"), package("parse")]
+    found = outline(
+        (share - 28, [*callers, package("read_token")]),
+        (28, [*callers, package("read_number"), package("read_token")]),
+        *((1, [*callers, package(f"small_{n}")]) for n in range(70 - share)),
+        *((1, [callers[0], package(f"beside_{n}")]) for n in range(15)),
+        *((1, [package(f"other_{n}")]) for n in range(15)),
+    )
+    assert blamed(found) == [expected]
+
+
 def flask_app() -> Outline:
     """Return the outline of a framework that spends 62% of the time in handlers."""
     serve, dispatch = package("serve"), package("dispatch")
