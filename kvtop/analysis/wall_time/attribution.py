@@ -151,10 +151,9 @@ class StackFinder(Struct, dict=True):
         # `part` is this stack's share of the measured wait time. `weight` converts measured seconds
         # back to sample weight.
         unassigned, without_known_call = dict(seconds), {}
-        with_state = {sample.stack for sample in self.wait_samples if sample.state is not None}
         for wait_sample, part in divide(sum(seconds.values()), stateless):
             states = self.traits(wait_sample.stack).blocks_in
-            if not states and wait_sample.stack not in with_state:
+            if not states:
                 without_known_call[wait_sample] = stateless[wait_sample]
             # The call's usual state comes first, and gets any time that does not fit into the other
             # states.
@@ -171,11 +170,15 @@ class StackFinder(Struct, dict=True):
                 by_state[possible_states[0]][wait_sample] = (
                     by_state[possible_states[0]].get(wait_sample, 0.0) + weight * part
                 )
+        with_state = {sample.stack for sample in self.wait_samples if sample.state is not None}
         for remaining_state, value in unassigned.items():
             if value:
-                by_state[remaining_state] |= _certain_part(
-                    without_known_call, value / sum(unassigned.values())
-                )
+                certain = _certain_part(without_known_call, value / sum(unassigned.values()))
+                by_state[remaining_state] |= {
+                    sample: part
+                    for sample, part in certain.items()
+                    if sample.stack not in with_state
+                }
         return by_state
 
 
