@@ -82,6 +82,8 @@ def _delays_work(
     stack = wait.stack
     if state is ThreadState.SLEEP:
         return _sleep_delays_work(stack, process, thread)
+    if stack.awaits_latch:
+        return True
     match wait.call:
         case KernelState.CHILD:
             return _child_delays_work(stack, process)

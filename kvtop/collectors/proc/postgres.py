@@ -57,6 +57,11 @@ class _Backend(Struct, frozen=True):
         """Whether the client is neither in a query nor in a transaction."""
         return self.activity == "idle"
 
+    @property
+    def is_wal_sender(self) -> bool:
+        """Whether the process streams the log to a standby, and so holds no lock."""
+        return self.activity.startswith(("streaming ", "START_REPLICATION"))
+
     def serves(self, clients: Collection[Connection]) -> bool:
         """Return whether this backend has one of the ``clients`` sockets open.
 
@@ -146,7 +151,8 @@ def session_holding_lock(pid: int, target_pid: int, clients: Collection[Connecti
     candidates = [
         backend
         for backend in backends
-        if not backend.is_blocked and (may_be_idle or not backend.is_idle)
+        if not (backend.is_blocked or backend.is_wal_sender)
+        and (may_be_idle or not backend.is_idle)
     ]
     if len(candidates) == 1:
         holder = candidates[0]

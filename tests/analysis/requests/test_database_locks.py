@@ -40,7 +40,25 @@ def waits_for_transaction(report: RequestObservations, *blocked_pids: int) -> bo
     ids=["PostgreSQL", "MySQL", "group commit"],
 )
 def test_another_session_ends_the_wait_for_a_lock(state: KernelState, expected: bool) -> None:
-    assert waits_for_transaction(with_other_thread(UPDATE, state, has_client=True)) is expected
+    assert waits_for_transaction(with_other_thread(UPDATE, state, has_client=True), PID) is expected
+
+
+def test_a_latch_is_no_lock_unless_the_process_title_has_shown_one() -> None:
+    assert not waits_for_transaction(with_other_thread(UPDATE, KernelState.EVENTS, has_client=True))
+
+
+def test_mysql_needs_no_process_title() -> None:
+    assert waits_for_transaction(
+        with_other_thread(UPDATE, KernelState.FUTEX_TIMED, has_client=True)
+    )
+
+
+def test_a_wal_sender_holds_no_lock_although_it_answers_its_standby() -> None:
+    report = with_other_thread(UPDATE, KernelState.EVENTS, has_client=True)
+    *others, answer = report.exchanges
+    report = replace(report, exchanges=(*others, answer._replace(name="port 5432")))
+
+    assert not waits_for_transaction(report, PID)
 
 
 def test_every_step_in_a_locks_queue_is_a_wait_for_that_lock() -> None:

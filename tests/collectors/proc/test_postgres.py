@@ -165,6 +165,7 @@ IN_TRANSACTION, IDLE = "anna shop [local] idle in transaction", "anna shop ::1(5
             "PID {0} or PID {1}",
         ),
         (ROW_LOCK, ["checkpointer ", "anna shop [local] UPDATE waiting"], ""),
+        (ROW_LOCK, ["walsender anna ::1(56) streaming 0/3000148"], ""),
         # A prepared transaction holds its locks without a session, so this is no deadlock.
         (ROW_LOCK, ["anna shop [local] UPDATE waiting"] * 2, ""),
         (ROW_LOCK, ["anna shop [local] UPDATE"] * 4, "one of 4 sessions"),
