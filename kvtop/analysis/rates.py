@@ -77,6 +77,28 @@ def own_cpu_cores(
     return query(state, start, end, [label])
 
 
+def node_cpu_cores(
+    state: RunState, node: str, start: float = -inf, end: float = inf
+) -> float | None:
+    """Return the mean number of cores that a cluster's local node uses, with its children.
+
+    A store may fork to write a snapshot, as Redis does.
+    """
+    if labels := processes_of_node(state, node):
+        return cpu_cores(state, start, end, labels)
+    return own_cpu_cores(state, node, start, end)
+
+
+def processes_of_node(state: RunState, node: str) -> set[str]:
+    """Return the labels of a node and its descendants, or none if another node is among them."""
+    targets, labels = state.all_targets.values(), {node}
+    pids = {target.pid for target in targets if target.label == node}
+    while children := [one for one in targets if one.parent in pids and one.pid not in pids]:
+        pids.update(child.pid for child in children)
+        labels.update(child.label for child in children)
+    return labels if (labels - {node}).isdisjoint(state.cluster.nodes) else set()
+
+
 def _cores_by_proc(state: RunState, start: float, end: float, labels: Labels) -> float | None:
     usage = state.processes.usage_over_time
     seconds = {label: usage[label].cpu_seconds for label in _chosen(state, usage, labels)}

@@ -58,11 +58,12 @@ class TargetTable(LiveTable[str]):
             return None
         return usage
 
-    def read_cpu_usage(self, labels: Iterable[str]) -> None:
+    def read_cpu_usage(self, labels: Iterable[str], are_nodes: bool = False) -> None:
         """Read the CPU usage of these processes for `cpu_cores` and `usage_cells`."""
         self._axis = shown_axis(self.viewer)
         start = self._axis.first_reading
-        self._cpu = {label: tracks.own_cpu(self.state, start, label) for label in labels}
+        track_of = tracks.node_cpu if are_nodes else tracks.own_cpu
+        self._cpu = {label: track_of(self.state, start, label) for label in labels}
         all_points = chain.from_iterable(track.points for track in self._cpu.values())
         self._trend_top = max([_MIN_TREND_TOP_CORES, *(cores or 0.0 for _, cores in all_points)])
 

@@ -67,6 +67,16 @@ def own_cpu(state: RunState, start: float, label: str) -> Track:
     return Track("CPU", cpu_text, time_series.own_cpu_cores(state, start, label), rate_between=rate)
 
 
+def node_cpu(state: RunState, start: float, node: str) -> Track:
+    """Return the CPU usage of a cluster's node with its children, in cores."""
+    labels = rates.processes_of_node(state, node)
+    if not labels:
+        return own_cpu(state, start, node)
+    points = [time_series.cpu_cores(state, start, label) for label in sorted(labels)]
+    summed = time_series.sum_points(points) if points[1:] else points[0]
+    return Track("CPU", cpu_text, summed, rate_between=partial(rates.node_cpu_cores, state, node))
+
+
 def of_machine(
     state: RunState, start: float, track: Track, metric: Callable[[MachineActivity], float]
 ) -> Track:

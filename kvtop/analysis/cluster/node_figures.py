@@ -26,7 +26,7 @@ from statistics import fmean, median
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvtop.analysis.rates import combined_rate, own_cpu_cores
+from kvtop.analysis.rates import combined_rate, node_cpu_cores
 from kvtop.analysis.requests.routes import served_traffic
 from kvtop.analysis.run_metrics import load_intervals
 from kvtop.model.events import (
@@ -110,7 +110,8 @@ class NodeFigures(Struct, frozen=True):
     covers the last `DEFAULT_WINDOW` seconds, so that a stall stays visible.
     """
     cpu_cores: float | None = None
-    """The node's CPU use in cores, according to the kernel or else to the node's own counter."""
+    """The node's CPU use in cores, according to the kernel or else to the node's own counter. The
+    kernel's figure includes child processes."""
     round_trip: float | None = None
     """The duration of the fastest of the node's `newest_pings`, in seconds. That ping may predate
     the time range of the other figures.
@@ -178,7 +179,7 @@ def node_figures(
     ]
     activity = _activity(state, name, start, end)
     measured = sum(usage.interval for usage in activity)
-    cores = own_cpu_cores(state, name, start, end) if name in state.targets else None
+    cores = node_cpu_cores(state, name, start, end) if name in state.targets else None
     # What a store times as one sync may be several to the kernel.
     slowest_sync = cluster.slowest_sync(name, end - DEFAULT_WINDOW, end)
     return NodeFigures(
@@ -224,7 +225,7 @@ def figures_by_node(state: RunState, start: float = -inf) -> dict[str, NodeFigur
     figures = {}
     for name in sorted(state.cluster.nodes) if shows_figures(state) else ():
         recent = node_figures(state, name, state.newest)
-        cores = own_cpu_cores(state, name, start) if name in state.targets else None
+        cores = node_cpu_cores(state, name, start) if name in state.targets else None
         figures[name] = replace(
             recent,
             request_rate=_request_rate(state, name, start),

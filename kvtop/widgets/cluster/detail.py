@@ -23,7 +23,7 @@ from kvtop.widgets.toolkit.plot import (
     run_span,
     time_axis,
 )
-from kvtop.widgets.tracks import own_cpu
+from kvtop.widgets.tracks import node_cpu
 
 _MIN_EVENT_LINES = 3
 _LINES_AROUND_CHARTS = 3
@@ -61,7 +61,7 @@ def detail_lines(state: RunState, width: int, height: int, style_of: StyleOf) ->
 
 
 def _tracks(state: RunState, node: str, start: float) -> Iterator[Track]:
-    cpu = own_cpu(state, start, node)
+    cpu = node_cpu(state, start, node)
     if cpu.has_values:
         yield cpu
     if (p99 := state.cluster.fdatasync_p99.get(node)) is not None:
