@@ -140,6 +140,12 @@ class CauseStacks(Struct, frozen=True, dict=True):
         return list(system_calls(self._native_samples))
 
     @cached_property
+    def main_system_call(self) -> str:
+        """The system call that has most of the time in system calls, or "" if none has."""
+        shares = system_calls(self._native_samples)
+        return next((name for name in shares if shares[name] > self.share_of_system_calls / 2), "")
+
+    @cached_property
     def uninlined_functions(self) -> list[Frame]:
         """The sampled functions of C++ and Rust that any optimizer would have inlined."""
         leaves = leaves_of(self._native_samples)

@@ -87,6 +87,16 @@ def test_syscall_overhead_needs_half_of_the_samples(share: float, expected: bool
     assert scenario.matches("syscall-overhead") is expected
 
 
+@pytest.mark.parametrize(
+    ("caller", "is_added"), [("search shop", True), ("openat libc.so.6", False)]
+)
+def test_the_headline_names_the_main_system_call_once(caller: str, is_added: bool) -> None:
+    scenario = with_share(0.9, caller, SYSCALL, "__x64_sys_openat [kernel.kallsyms]")
+
+    assert scenario.headline.count("openat") == 1
+    assert scenario.headline.endswith("mostly system calls, above all openat") is is_added
+
+
 def test_syscall_overhead_needs_named_calls() -> None:
     assert not with_share(0.9, SYSCALL).matches("syscall-overhead")
 
