@@ -56,7 +56,7 @@ from kvtop.diagnosis.searches.hangs import find_hang
 from kvtop.diagnosis.searches.memory import find_leaks, rise_of_memory
 from kvtop.diagnosis.searches.transactions import idle_transactions
 from kvtop.diagnosis.snapshot import Snapshot
-from kvtop.diagnosis.summary import summarize, summarize_run, summarize_wait
+from kvtop.diagnosis.summary import summarize, summarize_computation, summarize_run, summarize_wait
 from kvtop.diagnosis.wording.phrases import join_sentences
 from kvtop.model.events import ThreadState
 from kvtop.util.formatting import duration_text, significant
@@ -82,6 +82,8 @@ class Verdict(Struct, frozen=True):
 
     problems: Sequence[FindingTemplate] = ()
     summary: FindingTemplate | None = None
+    computation: FindingTemplate | None = None
+    """The function that stands out in the program's CPU time, whether or not requests run it."""
 
     def after(self, shown: Verdict) -> Verdict:
         """Return this verdict, reordered so that the headline on the screen stays the same.
@@ -174,7 +176,7 @@ def run_rules(snapshot: Snapshot, run: RunAccount | None, rule_log: RuleLog) -> 
         "" if leaks else rise_of_memory(snapshot),
     )
     problems[:1] = [first.with_note(note) for first in problems[:1]]
-    return Verdict(problems, summary.with_note(note))
+    return Verdict(problems, summary.with_note(note), summarize_computation(choice.of_work))
 
 
 def _is_slow(cause: Cause, impact: Impact, rule_log: RuleLog) -> bool:

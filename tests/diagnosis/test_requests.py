@@ -457,7 +457,8 @@ def test_the_rate_beside_a_port_that_is_not_measurable_is_not_the_servers() -> N
         served = ServedRequests(second, 1.0, 1.0, (route("GET /metrics", 0.001, 1),))
         scenario.event(replace(served, multiplexed=("port 443 (TLS)",)))
 
-    assert scenario.headline.startswith("Not measurable on port 443 (TLS). Otherwise 1 req/s")
+    expected = "Some requests on port 443 (TLS) are not measurable. At least 1 req/s"
+    assert scenario.headline.startswith(expected)
 
 
 def test_a_route_uses_no_more_cpu_time_than_its_program() -> None:

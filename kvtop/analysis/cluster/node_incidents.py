@@ -165,6 +165,8 @@ class WorstFigures(Struct, frozen=True):
     slowest_read: float = 0.0
     slowest_sync: float = 0.0
     slowest_request: float = 0.0
+    p99: float = 0.0
+    """The 99th percentile of the traced requests."""
     slowdown: Slowdown | None = None
 
     @property
@@ -191,6 +193,7 @@ def worst_figures(state: RunState, start: float, traffic: Traffic | None) -> Wor
         failed_reads=sum(probe.failed_reads for probe in probes),
         slowest_read=max((read for probe in probes for read in probe.test_reads), default=0.0),
         slowest_request=max(requests, default=0.0),
+        p99=(traffic.total.p99 or 0.0) if traffic else 0.0,
         slowdown=slowdown_of_reads(state),
         slowest_sync=max((sync.seconds for sync in syncs), default=0.0),
     )

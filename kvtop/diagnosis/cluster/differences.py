@@ -26,7 +26,7 @@ from kvtop.util.sanitize import safe_text
 
 _MAX_DIFFERENCES = 3
 """Maximum number of unusual metrics listed in a finding. The dashboard has no room for more."""
-_MAX_ROWS = 8
+MAX_ROWS = 8
 """Maximum number of rows in a finding's outline, as promised by the JSON schema."""
 
 
@@ -60,7 +60,7 @@ def _with_rows(
     # such as a latency, so it adds little to the headline.
     if differences and not differences[0].is_symptom:
         rows[0] = replace(rows[0], is_essential=True)
-    return replace(finding, outline=(*finding.outline, *rows)[:_MAX_ROWS])
+    return replace(finding, outline=(*finding.outline, *rows)[:MAX_ROWS])
 
 
 def _row(difference: MetricDifference, state: RunState) -> OutlineRow:

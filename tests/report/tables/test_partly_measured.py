@@ -34,3 +34,11 @@ def test_a_report_does_not_call_all_of_its_requests_not_measurable() -> None:
     blocks = list(endpoint_blocks(summary, max_routes=5))
 
     assert Text(f"some requests on {PORT} are not measurable: multiplexed") in blocks
+
+
+def test_a_port_is_not_called_unmeasurable_beside_routes_that_may_be_on_it() -> None:
+    served = ServedRequests(1.0, 1.0, 1.0, (route("/KV/Put", 0.01, 5),), multiplexed=(PORT,))
+    traffic = served_traffic(Scenario().event(served).state)
+    assert traffic is not None
+
+    assert traffic_rows(traffic)[-1].remark.startswith("other requests")

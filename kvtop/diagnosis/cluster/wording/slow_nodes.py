@@ -35,6 +35,7 @@ from kvtop.util.formatting import (
     significant,
     size_text,
 )
+from kvtop.util.latency import SLOW_SECONDS
 from kvtop.util.sanitize import safe_text
 
 _MAX_ROUTE_LENGTH = 30
@@ -81,6 +82,8 @@ def worst_text(worst: WorstFigures) -> str:
     if worst.slowdown is not None:
         before, now = map(duration_text, worst.slowdown)
         return f"The test reads' p75 has risen from {before} to {now}"
+    if worst.p99 >= SLOW_SECONDS:
+        return f"The requests' p99 is {duration_text(worst.p99)}"
     return ""
 
 
