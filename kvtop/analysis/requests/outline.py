@@ -19,6 +19,7 @@ statements, and `by_statement` divides its waits for locks among them.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
@@ -41,7 +42,7 @@ from kvtop.analysis.requests.routes import Route, Traffic
 from kvtop.analysis.requests.samples import MIN_SAMPLES
 from kvtop.analysis.requests.slow_route import SlowRoute
 from kvtop.analysis.requests.stages import Phase
-from kvtop.analysis.requests.table import Reason, Row, Times, sum_of
+from kvtop.analysis.requests.table import OutsideTail, Reason, Row, Times, sum_of
 from kvtop.model.events import ThreadState
 from kvtop.model.profile.stacks import StackTable
 
@@ -81,6 +82,7 @@ def route_outline(table: StackTable, route: SlowRoute, tasks: TaskWaits | None =
     insides = {}
     for row in route.table.rows:
         category, places = TimeCategory(_state_of(row), row), row.places
+        outside_tail = OutsideTail()
         if _has_irrelevant_stacks(row):
             places = {}
         elif row.cpu_samples is not None:
@@ -88,7 +90,9 @@ def route_outline(table: StackTable, route: SlowRoute, tasks: TaskWaits | None =
         elif tasks is not None and row is tasks.row and not row.function:
             category = tasks.category if route.is_parked else category
             places = _in_own_handlers(table, route, tasks.stacks)
-        portions += spread_over(places, row.times.of(route.is_tail), category)
+        elif not route.is_tail:
+            outside_tail = row.outside_tail
+        portions += _spread(places, outside_tail, row.times.of(route.is_tail), category)
         if category.about is row and _shows_reasons(row) and not has_several_callers(table, row):
             insides[category] = _portions_of_reasons(row, route.is_tail)
     # A call that each request makes several times is not divided among the functions that make it.
@@ -144,42 +148,54 @@ def outline_of_row(table: StackTable, row: Row, min_times: Times) -> TimedPart:
     """
     category = TimeCategory(_state_of(row), row)
     if (samples := row.cpu_samples) is not None:
-        whole = _timed_tree(table, category, row.times, samples.mean, samples.slowest, min_times)
+        mean = spread_over(samples.mean, row.times.mean, category)
+        whole = _timed_tree(table, category, row.times, mean, samples.slowest, min_times)
         return _well_sampled(whole, row.times, samples.mean)
     places = {} if _has_irrelevant_stacks(row) else row.places
 
-    def tree_of(category: TimeCategory, times: Times, places: Mapping[int, int]) -> TimedPart:
+    def tree_of(category: TimeCategory, part: Row | Reason, places: Mapping[int, int]) -> TimedPart:
+        mean = _spread(places, part.outside_tail, part.times.mean, category)
         # These places were sampled in the slowest requests only if the time stands out there.
-        slowest = places if times.is_of_tail else {}
-        return _timed_tree(table, category, times, places, slowest, min_times)
+        slowest = places if part.times.is_of_tail else {}
+        return _timed_tree(table, category, part.times, mean, slowest, min_times)
 
-    whole = tree_of(category, row.times, places)
+    whole = tree_of(category, row, places)
     if not _shows_reasons(row) and row.phase is not Phase.SENDING:
         return whole
     if has_several_callers(table, row):
         return whole
     inside = (
-        tree_of(
-            TimeCategory(reason.state, ReasonOfRow(row, reason)), reason.times, _places_of(reason)
-        )
+        tree_of(TimeCategory(reason.state, ReasonOfRow(row, reason)), reason, _places_of(reason))
         for reason in row.distinct_reasons
         if any(reason.times) and row.has_part_for(reason)
     )
     return replace(whole, children=tuple(inside))
 
 
+def _spread(
+    places: Mapping[int, int], outside_tail: OutsideTail, seconds: float, category: TimeCategory
+) -> list[Portion]:
+    """Divide a time among stacks. The part outside the tail is divided by its own samples."""
+    if not places or not outside_tail.share or outside_tail.places is None:
+        return spread_over(places, seconds, category)
+    return [
+        *spread_over(places, (1 - outside_tail.share) * seconds, category),
+        *spread_over(outside_tail.places, outside_tail.share * seconds, category),
+    ]
+
+
 def _times_by_stack(
-    times: Times, mean: Mapping[int, int], slowest: Mapping[int, int]
+    times: Times, mean: Sequence[Portion], slowest: Mapping[int, int]
 ) -> _TimesByStack:
-    mean_total, slowest_total = sum(mean.values()), sum(slowest.values())
-    if not mean_total:
+    means = defaultdict[int | None, float](float)
+    for portion in mean:
+        means[portion.stack] += portion.weight
+    if means.keys() == {None}:
         return {None: times}
+    per_sample = times.slowest / (sum(slowest.values()) or 1)
     return {
-        stack: Times(
-            times.mean * count / mean_total,
-            times.slowest * slowest.get(stack, 0) / (slowest_total or 1),
-        )
-        for stack, count in mean.items()
+        stack: Times(seconds, 0.0 if stack is None else per_sample * slowest.get(stack, 0))
+        for stack, seconds in means.items()
     }
 
 
@@ -187,11 +203,11 @@ def _timed_tree(
     table: StackTable,
     category: TimeCategory,
     times: Times,
-    mean: Mapping[int, int],
+    mean: Sequence[Portion],
     slowest: Mapping[int, int],
     min_times: Times,
 ) -> TimedPart:
-    """Divide ``times`` by the stacks of all requests (``mean``) and of the slowest ones."""
+    """Divide ``times`` into the portions of the ``mean``, and by the slowest requests' stacks."""
     by_stack = _times_by_stack(times, mean, slowest)
 
     def timed_children(part: Part) -> tuple[TimedPart, ...]:
@@ -327,5 +343,6 @@ def _portions_of_reasons(row: Row, is_tail: bool) -> list[Portion]:
     portions = []
     for reason in row.distinct_reasons:
         category = TimeCategory(reason.state, ReasonOfRow(row, reason))
-        portions += spread_over(_places_of(reason), reason.times.of(is_tail), category)
+        outside_tail = OutsideTail() if is_tail else reason.outside_tail
+        portions += _spread(_places_of(reason), outside_tail, reason.times.of(is_tail), category)
     return portions

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from math import inf
 
 import pytest
@@ -12,7 +14,15 @@ from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.measured import measured_requests
 from kvtop.analysis.requests.routes import measure_traffic
 from kvtop.analysis.requests.table import RouteTable
-from kvtop.model.events import Hop, KernelState, OnSocket, ThreadState
+from kvtop.model.events import (
+    WALL_CLOCK,
+    Hop,
+    KernelState,
+    OnSocket,
+    RuntimeSampleBatch,
+    StackSample,
+    ThreadState,
+)
 from kvtop.model.profile.frames import managed_frame
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.state.run_state import RunState
@@ -20,7 +30,7 @@ from kvtop.report.tables.route_table import TableLine, shown_table
 from tests.diagnosis.scenario import Scenario
 from tests.diagnosis.served import serve
 from tests.diagnosis.stacks import FLASK, SOCKET_READ, app
-from tests.factories.observed import OTHER_THREAD, Calling, InState, WaitingFor
+from tests.factories.observed import OTHER_THREAD, PID, Calling, InState, WaitingFor
 
 QUERY, TAX = Hop("10.0.0.5:5432", 0, "SELECT ?"), Hop("10.0.0.6:80", 0, "GET /v1/tax")
 
@@ -80,6 +90,39 @@ def test_functions_get_no_time_in_slowest_requests_that_lack_samples() -> None:
 
     assert line.known_times[1] == pytest.approx(0.6, rel=0.1)
     assert [part.known_times[1] for part in line.parts] == [None, None]
+
+
+def add_samples(scenario: Scenario, function: str, seconds: float, starts: range) -> None:
+    """Add a sample of a wait at the beginning of each of these seconds of the scenario."""
+    table = scenario.state.table
+    stack = table.stack_id([table.intern(app(function))])
+    samples = (
+        StackSample(start - 1 + seconds, PID, PID, "shop", WALL_CLOCK, round(1e9 * seconds), stack)
+        for start in starts
+    )
+    scenario.event(RuntimeSampleBatch(tuple(samples)))
+
+
+@pytest.mark.parametrize(
+    "wait",
+    [partial(InState, KernelState.SLEEP), lambda seconds: Calling(QUERY, seconds=seconds)],
+    ids=["sleep", "call"],
+)
+@pytest.mark.parametrize("has_typical_samples", [True, False])
+def test_the_function_of_the_slowest_requests_does_not_get_the_mean_of_the_others(
+    wait: Callable[[float], InState | Calling], has_typical_samples: bool
+) -> None:
+    scenario, slow, typical = Scenario(seconds=20), range(1, 2), range(2, 21)
+    for function, seconds, starts in ("retry", 0.9, slow), ("pace", 0.1, typical):
+        serve(scenario, wait(seconds), slow_in=starts)
+        if starts is slow or has_typical_samples:
+            add_samples(scenario, function, 0.99 * seconds, starts)
+
+    line = shown_row(scenario.state, named_table(scenario))
+
+    means = {part.function.symbol: part.times.mean for part in line.parts if part.function}
+    expected = {"retry": 0.9 / 20} | ({"pace": 0.1 * 19 / 20} if has_typical_samples else {})
+    assert means == pytest.approx(expected, rel=0.05)
 
 
 def test_the_handler_is_where_the_framework_enters_the_application() -> None:
