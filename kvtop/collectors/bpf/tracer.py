@@ -219,7 +219,7 @@ class Tracer:
         for hook in _SCHEDULER_HOOKS:
             self._object.attach(hook)
         self._streams = Streams(self._frames_budget)
-        self._responses = Responses()
+        self._responses.forget_exchanges()
         self.since = time.monotonic()
         self._threads_since = min(self._threads_since, self.since)
         self.apply_settings()
@@ -301,6 +301,7 @@ class Tracer:
         exchanges = records.decode_exchanges(raw, now, limit, self._connections)
         self._watch_short_responses(exchanges)
         exchanges = self._responses.settle(exchanges, now, is_last)
+        reading.cut_short = self._responses.take_cut_short()
         exchanges += self._decode_streams(frames, reading, now, is_last)
         for exchange in self._templates.apply(self._statements.apply(exchanges)):
             (reading.unanswered if exchange.is_unanswered else reading.exchanges).append(exchange)

@@ -25,3 +25,5 @@ class TracerReading(Struct):
     renamed_routes: dict[str, str] = field(default_factory=dict)
     connect_counts: list[connects.Connects] = field(default_factory=list)
     """The counts of connection attempts. Empty unless the targets may have peers."""
+    cut_short: list[int] = field(default_factory=list)
+    """The IDs of requests in earlier readings whose responses have gone on since."""

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from kvtop.collectors.requests.protocols import tls
 from kvtop.collectors.requests.protocols.base import (
     CONTROL,
     MessageKind,
@@ -44,8 +45,8 @@ MIN_SECONDS_OF_STALL = 1.5
 Rate-limited downloads pause for up to a second.
 """
 _MAX_GOODBYE_BYTES = 128
-"""The most data after a pause that is taken for a goodbye, such as a TLS alert. More may be the
-rest of the response."""
+"""The most data after a pause that is taken for a goodbye, such as a database's last error. More
+may be the rest of the response."""
 RESPONSE_HEAD_CAPACITY = 64 + 384
 ENDING_CAPACITY = 192
 EXCHANGE = struct.Struct("=4I17Q8s3Q3I2H2I16sQ2I8sQ2I8s2I")
@@ -291,12 +292,20 @@ def _find_end(raw: RawExchange, decoded: DecodedTurn, now: float) -> _End:
         return _End(raw.responded)
     if decoded.ends_at_pause:
         client_ns = min(raw.client_ns, max(0, raw.paused - raw.responded))
-        goes_on = raw.response_bytes - raw.paused_bytes > _MAX_GOODBYE_BYTES
+        goes_on = not _is_goodbye(raw, decoded.label)
         return _End(raw.paused, client_ns, is_lower_bound=goes_on and not outcome.is_complete)
     is_still_held = raw.held_since and raw.flags & OPEN
     sent = max(raw.ended, round(now / NS) if is_still_held else raw.released)
     is_lower_bound = bool(raw.held_since or raw.flags & ENDED_LATER)
     return _End(sent, raw.client_ns, held_ns=sent - raw.ended, is_lower_bound=is_lower_bound)
+
+
+def _is_goodbye(raw: RawExchange, label: RequestLabel) -> bool:
+    """Return whether the data after a response's first pause only announces a disconnect."""
+    size = raw.response_bytes - raw.paused_bytes
+    if label.suffix == tls.SUFFIX:  # A short body may follow the headers after a pause.
+        return size in tls.ALERT_RECORD_BYTES
+    return size <= _MAX_GOODBYE_BYTES
 
 
 def _final_outcome(raw: RawExchange, outcome: Outcome, is_given_up: bool) -> Outcome:

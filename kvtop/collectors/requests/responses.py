@@ -36,34 +36,49 @@ class Responses:
         """
         self._inferred_ends = BoundedDict[int, float](_MAX_REMEMBERED)
         """The ends of the returned exchanges that were only inferred from a silence, by ID."""
-        self._cut_short = BoundedDict[str, int](_MAX_REMEMBERED)
-        """The routes on which a response went on after it was returned, with too low a latency.
+        self._pausing_routes = BoundedDict[str, None](_MAX_REMEMBERED)
+        """The routes on which a response went on after it was returned. A short silence no longer
+        ends their responses."""
+        self._cut_short: list[int] = []
 
-        A short silence no longer ends their responses. The value is the number of the route's next
-        latencies that are marked as lower bounds, in place of those that were too low.
+    def forget_exchanges(self) -> None:
+        """Forget the open exchanges, because the kernel does not follow them through a pause."""
+        self._growing, self._passed_on = {}, {}
+
+    def take_cut_short(self) -> list[int]:
+        """Return the IDs of the requests whose responses went on after `settle` had returned them.
+
+        Their latencies have turned out to be only lower bounds. Each ID is returned once.
         """
+        taken, self._cut_short = self._cut_short, []
+        return taken
 
     def settle(self, reported: Iterable[Exchange], now: float, is_last: bool) -> list[Exchange]:
         """Return the exchanges whose responses have ended, and the unanswered exchanges.
 
         ``is_last`` means that tracing is about to pause, so responses of unknown length count as
-        ended. Responses that are known to be incomplete are still held back.
+        ended. On a route whose responses are known to pause, that gives only a lower bound.
+        Responses that are known to be incomplete are still held back.
         """
         latest = self._growing | {exchange.id: exchange for exchange in reported}
         self._growing, settled = {}, []
         for exchange in latest.values():
+            may_resume = exchange.name in self._pausing_routes
             if exchange.id in self._passed_on:
                 self._passed_on[exchange.id] = now
                 self._note_if_cut_short(exchange)
             elif exchange.is_unanswered or not exchange.is_open:
-                settled.append(self._final(exchange))
+                settled.append(_final(exchange))
             elif exchange.stalled_seconds:
                 settled.append(exchange._replace(is_unanswered=True))
-            elif _is_over(exchange, now, is_last, may_resume=exchange.name in self._cut_short):
+            elif _is_over(exchange, now, is_last, may_resume):
                 self._passed_on[exchange.id] = now
                 if exchange.is_response_complete is None and not _is_stream(exchange):
-                    self._inferred_ends[exchange.id] = exchange.ended
-                settled.append(self._final(exchange))
+                    if may_resume and now - exchange.ended < MAX_SECONDS_OF_UNKNOWN_RESPONSE:
+                        exchange = exchange._replace(is_lower_bound=True)
+                    elif not exchange.is_lower_bound:
+                        self._inferred_ends[exchange.id] = exchange.ended
+                settled.append(_final(exchange))
             elif len(self._growing) < _MAX_REMEMBERED:
                 self._growing[exchange.id] = exchange
         recent = [item for item in self._passed_on.items() if now - item[1] < MAX_QUIET_SECONDS]
@@ -76,17 +91,14 @@ class Responses:
             return
         if exchange.is_lower_bound or exchange.ended - end >= MIN_PAUSE_SECONDS:
             del self._inferred_ends[exchange.id]
-            self._cut_short[exchange.name] = self._cut_short.get(exchange.name, 0) + 1
+            self._pausing_routes[exchange.name] = None
+            self._cut_short.append(exchange.id)
 
-    def _final(self, exchange: Exchange) -> Exchange:
-        if _is_stream(exchange):
-            return exchange._replace(
-                ended=exchange.responded, client_seconds=0.0, is_lower_bound=True
-            )
-        if self._cut_short and not exchange.is_unanswered and self._cut_short.get(exchange.name):
-            self._cut_short[exchange.name] -= 1
-            return exchange._replace(is_lower_bound=True)
-        return exchange
+
+def _final(exchange: Exchange) -> Exchange:
+    if _is_stream(exchange):
+        return exchange._replace(ended=exchange.responded, client_seconds=0.0, is_lower_bound=True)
+    return exchange
 
 
 def _is_over(exchange: Exchange, now: float, is_last: bool, may_resume: bool) -> bool:

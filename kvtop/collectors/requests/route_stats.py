@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from statistics import fmean
 
 from msgspec.structs import replace
@@ -107,12 +107,28 @@ def with_untimed(
     """
     by_key = {(route.name, route.is_long_poll): route for route in routes}
     for request in untimed:
-        has_room = (request.name, False) in by_key or len(by_key) < MAX_ROUTES
-        name = request.name if has_room else OTHER_ROUTES
-        route = by_key.get((name, False), RouteStats(name, (), 0.0))
+        route = _route_of(request, by_key)
         estimate = request.weight * scale_at(request.read)
-        by_key[name, False] = replace(route, untimed=route.untimed + estimate)
+        by_key[route.name, False] = replace(route, untimed=route.untimed + estimate)
     return tuple(by_key.values())
+
+
+def with_lower_bounds(
+    routes: Iterable[RouteStats], cut_short: Iterable[Exchange]
+) -> tuple[RouteStats, ...]:
+    """Count as lower bounds the requests of earlier intervals whose responses have gone on."""
+    by_key = {(route.name, route.is_long_poll): route for route in routes}
+    for request in cut_short:
+        route = _route_of(request, by_key)
+        count = route.lower_bounds + max(1, round(request.weight))
+        by_key[route.name, False] = replace(route, lower_bounds=count)
+    return tuple(by_key.values())
+
+
+def _route_of(request: Exchange, by_key: Mapping[tuple[str, bool], RouteStats]) -> RouteStats:
+    has_room = (request.name, False) in by_key or len(by_key) < MAX_ROUTES
+    name = request.name if has_room else OTHER_ROUTES
+    return by_key.get((name, False), RouteStats(name, (), 0.0))
 
 
 def _route_stats(name: str, is_long_poll: bool, requests: Sequence[Exchange]) -> RouteStats:

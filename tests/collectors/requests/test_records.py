@@ -194,7 +194,7 @@ def test_a_response_that_its_client_waits_for_in_vain_has_failed() -> None:
     assert silent_after(CHUNKS, 1).is_error
 
 
-@pytest.mark.parametrize(("later_bytes", "is_lower_bound"), [(24, False), (2000, True)])
+@pytest.mark.parametrize(("later_bytes", "is_lower_bound"), [(24, False), (40, True), (2000, True)])
 def test_an_encrypted_response_that_goes_on_after_a_pause_has_only_a_lower_bound(
     later_bytes: int, is_lower_bound: bool
 ) -> None:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from kvtop.collectors.privacy import Privacy
+from kvtop.collectors.requests.intervals import IntervalAnalyzer, Period
+from kvtop.collectors.requests.reading import TracerReading
 from kvtop.collectors.requests.responses import MIN_PAUSE_SECONDS, Responses
-from tests.collectors.requests.synthetic import request
+from tests.collectors.requests.synthetic import SERVER, request
 
 OPEN = request(1, 2, is_open=True)
 INCOMPLETE = OPEN._replace(is_response_complete=False)
@@ -31,12 +34,22 @@ def after_a_response_resumed() -> Responses:
     return responses
 
 
-def test_a_response_that_resumes_after_it_was_counted_adds_one_lower_bound() -> None:
-    closed = [request(5, 6)._replace(id=OPEN.id + n, is_open=False) for n in (1, 2)]
+def test_a_response_that_resumes_after_it_was_counted_makes_that_latency_a_lower_bound() -> None:
+    analyzer = IntervalAnalyzer(Privacy(lambda: [SERVER], lambda pid: None))
+    analyzer.limit_size(0)  # An example request would need its thread's name from /proc.
+    analyzer.analyze(TracerReading([OPEN], responses=1), Period(0, 3, 3))
+    later = TracerReading(cut_short=after_a_response_resumed().take_cut_short())
 
-    later = after_a_response_resumed().settle(closed, 6, is_last=False)
+    [route] = analyzer.analyze(later, Period(3, 5, 2)).stats.routes
 
-    assert [exchange.is_lower_bound for exchange in later] == [True, False]
+    assert (route.name, route.count, route.lower_bounds) == (OPEN.name, 0, 1)
+
+
+def test_a_pause_in_tracing_gives_only_a_lower_bound_on_a_route_where_one_has_resumed() -> None:
+    responses, paused = after_a_response_resumed(), OPEN._replace(id=OPEN.id + 1, ended=6)
+    responses.forget_exchanges()
+
+    assert responses.settle([paused], 7, is_last=True) == [paused._replace(is_lower_bound=True)]
 
 
 def test_a_pause_no_longer_ends_a_response_on_a_route_where_one_has_resumed() -> None:

@@ -20,6 +20,9 @@ _HEADER_BYTES = 5
 _ALERT, _APPLICATION_DATA = b"\x15", b"\x17"
 _OVERHEAD = 17  # in TLS 1.3: the content type and the authentication tag
 _ALERT_BYTES = 2
+ALERT_RECORD_BYTES = 23, 24, 31
+"""The sizes of an encrypted alert with its header: with ChaCha20 in TLS 1.2, in TLS 1.3, and with
+AES-GCM in TLS 1.2."""
 # ChangeCipherSpec, and the encrypted Finished with a hash of 32 or 48 bytes.
 _FINISHED = re.compile(rb"\x14\x03\x03\0\x01\x01\x17\x03\x03\0([\x35\x45])")
 _SHORTEST_HTTP1_REQUEST = len(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
