@@ -123,6 +123,23 @@ async def test_a_timer_is_on_the_stack_only_while_it_runs(
     assert functions[: functions.index("block")] == callers
 
 
+@needs_tool("node")
+@pytest.mark.skipif(os.uname().machine != "x86_64", reason="it depends on the layout of frames")
+async def test_libuv_is_not_charged_to_a_finished_timer_before_a_poll_was_seen() -> None:
+    with processes(["node", "-e", TIMER_AND_HANDLER]) as (node,), Memory(node.pid) as memory:
+        assert read_line(node)
+
+        def call_to_epoll() -> BlockedCall | None:
+            call = read_blocked_call(node.pid, node.pid)
+            return call if call and call.name.startswith("epoll") else None
+
+        call = await until(call_to_epoll)
+        assert call is not None
+        unwinder = attach(LoadedProgram(memory, proc_bytes(f"{node.pid}/maps")))
+
+        assert unwinder.blocked_stack(1, BlockedCall("read", (0,) * 6, call.stack_pointer, 0)) == ()
+
+
 def test_a_build_without_debugger_metadata_is_refused() -> None:
     with Memory(os.getpid()) as memory, pytest.raises(UnsupportedRuntimeError, match="metadata"):
         debugger_constants(LoadedProgram(memory, proc_bytes("self/maps")))

@@ -3,12 +3,15 @@
 uv__io_poll reserves 12 KiB of stack for the array, and rarely fills more than its start. Timer
 callbacks run at the same stack depth, so their old frames stay there and would be mistaken for the
 callers of each request. The array's address is learned when a thread calls epoll. The array is
-present whenever the return address into uv_run above it is unchanged.
+present whenever the return address into uv_run above it is unchanged. Until a thread has been seen
+in epoll, uv_run's machine code tells which of its calls is the one with so large a frame.
 """
 
 from __future__ import annotations
 
 import os
+import re
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from kvtop.runtimes.v8.heap import WORD_BYTES
@@ -26,6 +29,11 @@ _MAX_BYTES_OF_OTHER_VARIABLES = 4096
 function's other local variables, which include a 3 KiB array since libuv 1.45.
 """
 _MAX_THREADS = 256
+_PROLOGUE_BYTES = 64
+_CALL = re.compile(rb"\xe8(?=(.{4}))", re.DOTALL)
+_CALL_BYTES = 5
+_RESERVATION = re.compile(rb"(?:\x48\x81\xec|\x4c\x8d\x9c\x24)(.{4})", re.DOTALL)
+"""Matches ``sub rsp, N``, and the ``lea r11, [rsp - N]`` with which stack probing begins."""
 
 
 class _PollFrame(NamedTuple):
@@ -47,9 +55,14 @@ class EventArrays:
     In each method, ``stack`` is a copy that begins at address ``start``.
     """
 
-    def __init__(self, uv_run: int) -> None:
-        """Create a tracker, given the address of libuv's ``uv_run`` function (0 if unknown)."""
+    def __init__(self, uv_run: int, read: Callable[[int, int], bytes]) -> None:
+        """Create a tracker, given the address of libuv's ``uv_run`` function (0 if unknown).
+
+        ``read(address, size)`` reads the process's code.
+        """
         self._uv_run = uv_run
+        self._code = range(uv_run, uv_run + _MAX_BYTES_OF_UV_RUN)
+        self._poll_sizes = dict(_calls_of_poll(uv_run, read)) if uv_run and not _IS_ARM else {}
         self._frames = BoundedDict[int, _PollFrame](_MAX_THREADS)
 
     def note_epoll(self, tid: int, start: int, stack: bytes, events: int) -> None:
@@ -63,8 +76,7 @@ class EventArrays:
         end = end_of_events(events, MAX_EVENTS)
         places = range(end, end + _MAX_BYTES_OF_OTHER_VARIABLES, WORD_BYTES)
         words = {place: _word_at(place, start, stack) for place in places}
-        code = range(self._uv_run, self._uv_run + _MAX_BYTES_OF_UV_RUN)
-        if in_uv_run := {place: word for place, word in words.items() if word in code}:
+        if in_uv_run := {place: word for place, word in words.items() if word in self._code}:
             self._frames[tid] = _PollFrame(events, in_uv_run)
 
     def erased(self, tid: int, start: int, stack: bytes) -> bytes:
@@ -73,10 +85,43 @@ class EventArrays:
         The copy is returned unchanged if it is not known to contain the array.
         """
         frame = self._frames.get(tid)
-        if frame is None or frame.events < start or not _is_present(frame, start, stack):
+        if frame is None:
+            return self._without_outermost_poll(stack)
+        if frame.events < start or not _is_present(frame, start, stack):
             return stack
         first, last = frame.events - start, min(frame.return_addresses) - start
         return stack[:first] + bytes(last - first) + stack[last:]
+
+    def _without_outermost_poll(self, stack: bytes) -> bytes:
+        for return_address, size in self._poll_sizes.items():
+            last = stack.rfind(return_address.to_bytes(WORD_BYTES, "little"))
+            if last < size:
+                continue
+            # Below another call of uv_run, this may be left over from a nested event loop.
+            further_out = range(last + WORD_BYTES, len(stack), WORD_BYTES)
+            if not any(_word_at(place, 0, stack) in self._code for place in further_out):
+                return stack[: last - size] + bytes(size) + stack[last:]
+        return stack
+
+
+def _calls_of_poll(uv_run: int, read: Callable[[int, int], bytes]) -> Iterator[tuple[int, int]]:
+    """Yield (return address, bytes of the callee's frame) for uv_run's calls of uv__io_poll.
+
+    The function has no symbol in a stripped libuv. It is the callee with room for the event array.
+    """
+    for call in _CALL.finditer(read(uv_run, _MAX_BYTES_OF_UV_RUN)):
+        return_address = uv_run + call.start() + _CALL_BYTES
+        prologue = read(return_address + _signed(call[1]), _PROLOGUE_BYTES)
+        sizes = [_signed(operand) for operand in _RESERVATION.findall(prologue)]
+        if sizes and sizes[0] < 0:  # The next one is the step of the probing loop.
+            sizes[:2] = [-sizes[0]]
+        size = sum(sizes)
+        if 0 <= size - end_of_events(0, MAX_EVENTS) <= _MAX_BYTES_OF_OTHER_VARIABLES:
+            yield return_address, size
+
+
+def _signed(operand: bytes) -> int:
+    return int.from_bytes(operand, "little", signed=True)
 
 
 def _is_present(frame: _PollFrame, start: int, stack: bytes) -> bool:

@@ -107,7 +107,7 @@ class V8Unwinder:
     def __init__(self, memory: Memory, constants: dict[str, int], uv_run: int = 0) -> None:
         """Create an unwinder. ``uv_run`` is the address of libuv's event loop function, or 0."""
         self._memory = memory
-        self._event_arrays = EventArrays(uv_run)
+        self._event_arrays = EventArrays(uv_run, memory.at)
         self._heap = Heap(memory, constants)
         has_inlining_data = constants.keys() >= INLINING_CONSTANTS
         self._inlining = Inlining(self._heap, constants) if has_inlining_data else None
