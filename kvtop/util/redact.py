@@ -154,7 +154,12 @@ def _redacted_arguments(argv: Sequence[str], limit: int) -> Iterator[str]:
     if not _enabled:
         yield from argv
         return
+    follows_p = knows_p = False
     for index, (argument, start) in enumerate(_secret_starts(argv)):
+        if start is None and follows_p and not _NO_PASSWORD.search(argument):
+            start = 0
+        knows_p = knows_p or argument.rpartition("/")[2] in _PROGRAMS_WITH_HARMLESS_P
+        follows_p = argument == "-p" and not knows_p
         value = argument.partition("=")[2] or argument
         if start is None and index and (value in _learned or is_random_word(value)):
             start = len(argument) - len(value)
@@ -310,6 +315,13 @@ _PASSWORD_OPTIONS = {
 _PASSWORD_OPTION_OF = {
     program: option for option, programs in _PASSWORD_OPTIONS.items() for program in programs
 }
+_PROGRAMS_WITH_HARMLESS_P = frozenset((
+    "mkdir", "cp", "install", "tar", "time", "git", "cargo", "pytest", "nginx", "compose",
+    "systemctl", "journalctl", "mysql", "mariadb",
+))  # fmt: skip
+"""The programs whose ``-p WORD`` is known to be no password. For any other, it may be one."""
+_NO_PASSWORD = re.compile(r"\A(?:-|[\d.,:-]*+\Z)|[/=]")
+"""Matches the other things that follow ``-p``: an option, ports, PIDs, a path or a property."""
 _USER_OPTION = re.compile(r"--(?:proxy-)?user(?:=|$)|-[sSLkfiv]{0,6}[uU]")
 """Matches options that take USER:PASSWORD, including combined curl flags such as -su."""
 _PASSWORD_KEYWORDS = {"requirepass": 1, "masterauth": 1, "AUTH": 2}

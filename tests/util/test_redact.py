@@ -69,6 +69,8 @@ ORDINARY = [
     "psql --password -h db",
     "psql --no-password shop",
     "mysql -p shop -P 3306",
+    "cargo test -p shop",
+    "app -p 127.0.0.1:8000 -p run/app.pid -p -v",
     "mysql --password --host=db",
     "ssh -p2222 anna@host",
     "redis-cli -p 6379 get key",
@@ -104,6 +106,10 @@ def test_secret_argument_is_hidden_and_the_rest_is_kept(template: str) -> None:
     shown = redact.command_line(argv)
 
     assert shown == template.format("***")
+
+
+def test_an_ordinary_word_after_p_may_be_the_password_of_an_unknown_program() -> None:
+    assert redact.command_line(["sync-shop", "-p", "sunshine", "all"]) == "sync-shop -p *** all"
 
 
 @pytest.mark.parametrize("template", COMMANDS)
