@@ -1,7 +1,7 @@
 """Tests that perf's sampling frequency adapts to the number of busy cores."""
 
 import asyncio
-from math import inf
+from math import gcd, inf
 
 import pytest
 
@@ -32,12 +32,19 @@ def test_many_busy_cores_get_a_frequency_that_they_then_keep(cores: int) -> None
     assert chosen(frequency, [cores] * 30) == {frequency}
 
 
+@pytest.mark.parametrize("cores", [10, 12, 16, 22, 37])
+def test_a_lowered_frequency_is_not_in_step_with_common_timers(cores: int) -> None:
+    (frequency,) = chosen(99, [cores])
+
+    assert gcd(frequency, 1000) == gcd(frequency, 60) == 1
+
+
 def test_the_usual_frequency_returns_after_the_load() -> None:
-    assert chosen(9, [64] + [0] * 10) == {9, 99}
+    assert chosen(7, [64] + [0] * 10) == {7, 99}
 
 
 def test_a_load_in_bursts_does_not_restart_perf() -> None:
-    assert chosen(9, [64, 1, 1, 1, 1] * 6) == {9}
+    assert chosen(7, [64, 1, 1, 1, 1] * 6) == {7}
 
 
 @pytest.mark.live
