@@ -10,6 +10,7 @@ show their context switches and migrations, so those are missing after a thread'
 from __future__ import annotations
 
 import os
+import signal
 import time
 from collections.abc import Container, Mapping
 from typing import NamedTuple
@@ -42,6 +43,9 @@ class Increments(Struct, frozen=True):
     """
     exited_threads: int
     has_reaped_children: bool
+    may_miss_children: bool = False
+    """Whether a child may have exited without being reaped by a counted process. The kernel then
+    keeps none of its counters, so all events are lower bounds."""
 
 
 class _Usage(NamedTuple):
@@ -68,6 +72,8 @@ class _Process(Struct):
     own: _Usage = _Usage()
     reaped: _Usage = _Usage()
     """The usage of the children that the process has waited for, and of their reaped children."""
+    discards_children: bool = False
+    """Whether the process ignores SIGCHLD, so that its children exit without being reaped."""
     is_counted: bool = True
     has_too_many_threads: bool = False
     threads: dict[int, _Thread] = {}
@@ -129,6 +135,10 @@ class ProcCounter:
             certain_ms = process.own.cpu_ms - old.cpu_ms_after_threads
             ms_in_exited_threads += max(0.0, certain_ms - threads.cpu_ms)
 
+        may_miss_children = self._children_since is not None and (
+            self._awaiting_reaping.faults > reaped.faults
+            or any(process.discards_children for process in now.values() if process.is_counted)
+        )
         unseen = self._unseen_part(reaped, before, now)
         total = own.plus(unseen)
         by_event = {
@@ -139,7 +149,10 @@ class ProcCounter:
         if _has_threads(before) and _has_threads(now):
             by_event |= {"context-switches": switches, "cpu-migrations": migrations}
         missed_share = (ms_in_exited_threads + unseen.cpu_ms) / (total.cpu_ms or 1.0)
-        return Increments(by_event, max(0.0, 1 - missed_share), exited_threads, reaped.faults > 0)
+        live_share = max(0.0, 1 - missed_share)
+        return Increments(
+            by_event, live_share, exited_threads, reaped.faults > 0, may_miss_children
+        )
 
     def _unseen_part(self, reaped: _Usage, before: _Family, now: _Family) -> _Usage:
         """Return the part of the reaped children's usage that earlier readings have not counted.
@@ -215,7 +228,7 @@ def _read_process(pid: int) -> _Process | None:
     """Read a process's counters, summed over all threads. This works for zombies too."""
     fields = stat_file.fields(proc_bytes(f"{pid}/stat"))
     cpu_ms = _cpu_ms(pid)
-    if len(fields) <= stat_file.START_TICKS or cpu_ms is None:
+    if len(fields) <= stat_file.IGNORED_SIGNALS or cpu_ms is None:
         return None
 
     def total(*indexes: int) -> int:
@@ -230,6 +243,7 @@ def _read_process(pid: int) -> _Process | None:
             reaped_ticks * _MS_PER_SECOND / _TICKS_PER_SECOND,
             total(stat_file.CHILDREN_MINOR_FAULTS, stat_file.CHILDREN_MAJOR_FAULTS),
         ),
+        discards_children=bool(total(stat_file.IGNORED_SIGNALS) & 1 << signal.SIGCHLD - 1),
     )
 
 

@@ -74,6 +74,7 @@ class ProcessCounter:
             if increments is None or not increments.by_event:
                 self._has_lost_process = True
                 continue
+            self._has_lost_process |= increments.may_miss_children
             for event, value in increments.by_event.items():
                 self._values[event] += value
             self._missed_events |= KERNEL_EVENTS - increments.by_event.keys()

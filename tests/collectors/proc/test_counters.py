@@ -16,7 +16,7 @@ from tests.collectors.helpers import processes, read_line
 pytestmark = pytest.mark.live
 
 PROGRAM = """
-import os, resource, sys, threading, time
+import os, resource, signal, sys, threading, time
 def work():
     for _ in range(300):
         time.sleep(0.0001)
@@ -47,6 +47,8 @@ for line in sys.stdin:
     elif line == "reap child\\n":
         os.close(child)
         os.wait()
+    elif line == "ignore children\\n":
+        signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     used = resource.getrusage(resource.RUSAGE_SELF)
     print(used.ru_nvcsw + used.ru_nivcsw, flush=True)
 """
@@ -109,6 +111,15 @@ def test_a_child_that_lived_between_two_readings_has_its_cpu_time_counted(progra
     increments = read(counter)
     assert increments.by_event["task-clock"] >= 0.8 * WORK_MS  # The kernel rounds down to ticks.
     assert increments.share_in_live_threads < 0.5
+    assert not increments.may_miss_children
+
+
+def test_the_counts_of_a_parent_that_never_reaps_are_lower_bounds(program: Program) -> None:
+    counter = family_counter(program)
+
+    ask(program, "ignore children")
+
+    assert read(counter).may_miss_children
 
 
 @pytest.mark.parametrize("children_since", [0.0, inf], ids=["new child", "earlier child"])
