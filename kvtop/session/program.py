@@ -29,6 +29,7 @@ from kvtop.session.base import Step
 from kvtop.session.plan import CollectorPlan
 from kvtop.session.process_tree import ProcessTreeSession
 from kvtop.session.selection import select_targets, selection
+from kvtop.targets.services import ForeignProcesses
 from kvtop.util.formatting import plural
 
 PLAN = CollectorPlan(is_attached=True)
@@ -89,8 +90,11 @@ class ProgramSession(ProcessTreeSession):
         self.collectors.launch_process_monitors()
         self.is_measuring = True
         await self._report_opened()
+        foreign_pids = self._foreign_pids
         self.collectors.tracing.launch(
-            requests=traces_requests, unprofiled_pids=self._unprofiled_pids
+            requests=traces_requests,
+            unprofiled_pids=self._unprofiled_pids,
+            foreign_pids=foreign_pids if isinstance(foreign_pids, ForeignProcesses) else None,
         )
         self.collectors.tasks.launch(watch)
 

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping
 from itertools import accumulate
 from math import inf
@@ -45,6 +45,7 @@ from kvtop.targets.attach import user_name
 from kvtop.targets.invocation import Invocation, parse_invocation
 from kvtop.targets.rules import ProcessSelection, cgroups_of, container_names
 from kvtop.util import redact
+from kvtop.util.bounded_dict import BoundedDict
 from kvtop.util.sanitize import safe_text
 from kvtop.util.scheduler import Job
 
@@ -84,9 +85,9 @@ _MAX_ARGUMENT_LENGTH, _MAX_REDACTED_LENGTH = 512, 8192
 """The most characters kept per argument and per command line before redaction, which could
 otherwise take 0.2 s on hostile input. The limits are high enough to keep Java's main class.
 """
-_MAX_REMEMBERED_FOREIGN_PIDS = 1024
-"""How many PIDs of other users' processes to remember. Samples still arrive for a few seconds after
-a process exits, when its user can no longer be looked up.
+_MAX_REMEMBERED_USERS = 8192
+"""How many processes' users to remember. Samples and events still arrive for a few seconds after a
+process exits, when its user can no longer be looked up. The tracer reports bursts of 4,000 forks.
 """
 _OWNER_SEARCH_SECONDS = 0.5, 5.0
 """The shortest and longest pause, in seconds, between throttled searches for the service's owner.
@@ -310,21 +311,25 @@ class ForeignProcesses:
         self._own_users = {ROOT, *filter(None, map(user_of, selected))}
         self._left_out_users: set[int] = set()
         self._search_job = Job(*_OWNER_SEARCH_SECONDS)
-        self._recent: deque[int] = deque(maxlen=_MAX_REMEMBERED_FOREIGN_PIDS)
+        self._last_users = BoundedDict[int, int](_MAX_REMEMBERED_USERS)
+        """The user that each recent process had when it was last seen, keyed by PID."""
+
+    def note_user(self, pid: int, user: int) -> None:
+        """Remember the user that the kernel has reported for a process, which may have exited."""
+        self._last_users[pid] = user
 
     def __contains__(self, pid: object) -> bool:
         """Return whether a descendant, running or recently exited, belongs to another user."""
         if not isinstance(pid, int) or pid in self._selected:
             return False
         if (user := user_of(pid)) is None:
-            return pid in self._recent
-        if user not in self._own_users:
-            self._judge(user, pid)
-        if user in self._own_users:
-            return False
-        if pid not in self._recent:
-            self._recent.append(pid)
-        return True
+            if (user := self._last_users.get(pid, ROOT)) not in self._own_users:
+                self._search_job.run_if_due(self._find_owner)
+        else:
+            self.note_user(pid, user)
+            if user not in self._own_users:
+                self._judge(user, pid)
+        return user not in self._own_users
 
     def _judge(self, user: int, pid: int) -> None:
         if user in self._left_out_users:

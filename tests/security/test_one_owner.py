@@ -257,6 +257,48 @@ async def test_a_recording_lacks_the_arguments_and_files_of_another_users_child(
     assert "salaries" not in text_so_far(recording)
 
 
+SERVES_ITSELF = """
+import http.server, socket, sys, threading
+server = http.server.HTTPServer(("127.0.0.1", 0), http.server.BaseHTTPRequestHandler)
+threading.Thread(target=server.serve_forever, daemon=True).start()
+for _ in range(3):
+    with socket.create_connection(server.server_address) as client:
+        client.sendall(b"GET /%s-page HTTP/1.0\\r\\n\\r\\n" % sys.argv[1].encode())
+        client.recv(1000)
+"""
+
+
+@pytest.mark.slow
+@needs_perf
+@needs_bpf
+async def test_a_recording_lacks_the_arguments_and_routes_of_another_users_brief_child(
+    sandbox: Sandbox,
+) -> None:
+    listens = "import socket; listener = socket.create_server(('127.0.0.1', 0))"
+    reaps = "import signal; signal.signal(signal.SIGCHLD, signal.SIG_IGN)"
+    master = sandbox.start_python(f"{listens}\n{reaps}{CRON}", **AS_ROOT)
+    start_child(master, f"{ATTACKER}")
+    recording, script = sandbox.root_only / "run.kvtop", sandbox.directory / "job.py"
+    script.write_text("import os; os.dup2(os.open(os.devnull, os.O_WRONLY), 2)" + SERVES_ITSELF)
+
+    def starts_traced_children() -> bool:
+        for user, name in (ATTACKER + 1, "salaries"), (ATTACKER, "orders"):
+            start_child(master, f"{user} true {name}")
+            start_child(master, f"{user} python3 {script} {name}")
+        time.sleep(0.3)  # This limits the number of children.
+        text = text_so_far(recording)
+        return "true orders" in text and text.count("GET /orders-page") > 3
+
+    options = ["--once", "--duration", "120", "--record", str(recording)]
+    with processes([*KVTOP, *options, str(master.pid)]) as (kvtop,):
+        await until(lambda: '"TargetsChanged",' in text_so_far(recording))
+        await until(starts_traced_children)
+        kvtop.terminate()
+        kvtop.communicate()
+
+    assert "salaries" not in text_so_far(recording)
+
+
 @pytest.mark.slow
 @needs_perf
 async def test_a_recording_of_a_port_lacks_the_other_pool(sandbox: Sandbox) -> None:

@@ -24,6 +24,8 @@ struct life_event {
 	};
 	u64 time;
 	char name[TASK_COMM_LEN];
+	// The real user and group. User space may be too late to look them up in /proc.
+	u32 uid, gid;
 };
 
 struct exec_event {
@@ -186,6 +188,9 @@ static __always_inline void describe_life_event(struct life_event *event, enum r
 	event->tid = thread->tid;
 	event->time = time;
 	bpf_get_current_comm(event->name, sizeof(event->name));
+	u64 ids = bpf_get_current_uid_gid();
+	event->uid = ids;
+	event->gid = ids >> 32;
 }
 
 SEC("tp_btf/sched_process_fork")

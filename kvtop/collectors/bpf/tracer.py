@@ -20,12 +20,18 @@ from kvtop.collectors.requests.path_templates import PathTemplates
 from kvtop.collectors.requests.prepared_statements import PreparedStatements
 from kvtop.collectors.requests.protocols.base import DecodingBudget
 from kvtop.collectors.requests.protocols.connections import Connections
-from kvtop.collectors.requests.reading import TracerReading
+from kvtop.collectors.requests.reading import TracerReading, with_foreign_as_followed
 from kvtop.collectors.requests.records import CERTAIN, NS, Exchange
 from kvtop.collectors.requests.responses import Responses
 from kvtop.collectors.requests.streams import RECORD_FRAMES, Streams, StreamSampling
-from kvtop.collectors.scheduler.records import RECORD_COARSE_SLICE, RECORD_FINE_SLICE, split_listing
+from kvtop.collectors.scheduler.records import (
+    RECORD_COARSE_SLICE,
+    RECORD_FINE_SLICE,
+    process_and_user,
+    split_listing,
+)
 from kvtop.linux.libbpf import BpfObject
+from kvtop.targets.services import ForeignProcesses
 
 _SCHEDULER_HOOKS = ("switched", "waking")
 _LISTING = "list_threads"
@@ -103,6 +109,9 @@ class Tracer:
     def __init__(self, use_socket_hooks: bool | None = None) -> None:
         self.settings = TracerSettings()
         self.measures_requests = False
+        self.foreign_pids: ForeignProcesses | None = None
+        """The targets' descendants that belong to other users. `read` returns their requests like
+        those of a server that a target calls, so they are not counted, and are redacted."""
         self.since = _NEVER
         """When the measuring of requests last resumed, in monotonic seconds."""
         self._threads_since = _NEVER
@@ -303,6 +312,8 @@ class Tracer:
         exchanges = self._responses.settle(exchanges, now, is_last)
         reading.cut_short = self._responses.take_cut_short()
         exchanges += self._decode_streams(frames, reading, now, is_last)
+        if self.foreign_pids is not None:
+            exchanges = with_foreign_as_followed(exchanges, self.foreign_pids, reading)
         for exchange in self._templates.apply(self._statements.apply(exchanges)):
             (reading.unanswered if exchange.is_unanswered else reading.exchanges).append(exchange)
         served = (
@@ -364,6 +375,8 @@ class Tracer:
                 self._thread_records.slices.append(data)
             else:
                 self._thread_records.life_events.append(data)
+                if self.foreign_pids is not None:
+                    self.foreign_pids.note_user(*process_and_user(data))
 
     def _count(self, reading: TracerReading) -> None:
         counters = list(_COUNTERS.iter_unpack(self._counters.get(_ONLY_KEY) or b""))

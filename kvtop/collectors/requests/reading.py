@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Container, Sequence
+
 from msgspec import Struct, field
 
 from kvtop.collectors.requests import connects
-from kvtop.collectors.requests.records import Exchange
+from kvtop.collectors.requests.records import Exchange, is_front_request
 
 
 class TracerReading(Struct):
@@ -27,3 +29,21 @@ class TracerReading(Struct):
     """The counts of connection attempts. Empty unless the targets may have peers."""
     cut_short: list[int] = field(default_factory=list)
     """The IDs of requests in earlier readings whose responses have gone on since."""
+
+
+def with_foreign_as_followed(
+    exchanges: Sequence[Exchange], foreign_pids: Container[int], reading: TracerReading
+) -> list[Exchange]:
+    """Give the exchanges of other users' processes a hop, as if a target had called them.
+
+    The kernel takes every descendant of a target for a target. Their responses are subtracted from
+    those of ``reading``.
+    """
+    pids = {pid for pid in {each.pid for each in exchanges if not each.hop} if pid in foreign_pids}
+    responses = sum(
+        request.weight
+        for request in filter(is_front_request, exchanges)
+        if request.pid in pids and not (request.is_unanswered or request.is_abandoned)
+    )
+    reading.responses = max(0, reading.responses - round(responses))
+    return [each._replace(hop=each.hop or 1) if each.pid in pids else each for each in exchanges]

@@ -28,7 +28,7 @@ from kvtop.util.sanitize import safe_text
 RECORD_COARSE_SLICE, RECORD_FINE_SLICE, RECORD_FORK, RECORD_EXEC, RECORD_EXIT = range(2, 7)
 SLICE_HEADER = struct.Struct(f"=BB?x3I6Q{WAIT.size}s")
 SUM = struct.Struct(f"=Q{WAIT.size}s")
-LIFE_EVENT = struct.Struct("=4IQ16s")
+LIFE_EVENT = struct.Struct("=4IQ16s2I")
 _SLICE_RANGE = struct.Struct("=4x2I4xQ16xQ")
 _SLICE_ACTIVE_RANGE = struct.Struct("=16xQ8xQ")
 _NAME_BYTES = 16
@@ -163,13 +163,19 @@ class _IntervalBuilder:
 
 def decode_life_events(data: bytes) -> tuple[LifeEvent, ...]:
     """Decode a ``struct life_event``. An exit also reports the thread's last name."""
-    record_type, pid, tid, detail, time_ns, raw_name = LIFE_EVENT.unpack_from(data)
+    record_type, pid, tid, detail, time_ns, raw_name, _, _ = LIFE_EVENT.unpack_from(data)
     time, name = time_ns // 1000 / 1e6, decode_name(raw_name)
     if record_type == RECORD_FORK:
         return (ThreadStart(time, pid, tid, name, creator=detail),)
     if record_type == RECORD_EXEC:
         return (ThreadRename(time, pid, tid, name, _command_line(data[LIFE_EVENT.size :])),)
     return ThreadRename(time, pid, tid, name), ThreadExit(time, pid, tid, wait_status=detail)
+
+
+def process_and_user(data: bytes) -> tuple[int, int]:
+    """Return the PID and the real user ID in a ``struct life_event``."""
+    _, pid, *_, uid, _ = LIFE_EVENT.unpack_from(data)
+    return pid, uid
 
 
 def _command_line(data: bytes) -> str:

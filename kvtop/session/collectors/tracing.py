@@ -16,6 +16,7 @@ from kvtop.session.collectors.tasks import CollectorTasks
 if TYPE_CHECKING:
     from kvtop.collectors.bpf.collector import BpfCollector
     from kvtop.session.upstreams import UpstreamProfiler
+    from kvtop.targets.services import ForeignProcesses
 
 
 class Tracing:
@@ -46,12 +47,13 @@ class Tracing:
         requests: bool,
         launcher: int = 0,
         unprofiled_pids: Sequence[int] = (),
+        foreign_pids: ForeignProcesses | None = None,
     ) -> None:
         """Start tracing the targets' threads, and any processes that the PID ``launcher`` starts.
 
         With ``requests``, also measure requests and profile the servers that they wait for.
         ``unprofiled_pids`` are the processes beyond the limit on targets, whose requests are still
-        counted.
+        counted. The requests of ``foreign_pids``, which belong to other users, are not.
         """
         # Imported only now, so that perf starts sooner.
         from kvtop.collectors.bpf.collector import BpfCollector
@@ -72,6 +74,7 @@ class Tracing:
             unprofiled_pids=unprofiled_pids,
             lower_rates_after=None if config.keeps_rates else self._tasks.startup,
             peers=self._peers,
+            foreign_pids=foreign_pids,
         )
         self._task = self._tasks.launch(self.tracer)
 

@@ -31,7 +31,7 @@ FIELDS = [
     ("tracer.slice_header", slices._SLICE_RANGE, "pid tid began ended"),
     ("tracer.slice_header", slices._SLICE_ACTIVE_RANGE, "began slept"),
     ("tracer.sum", slices.SUM, "ns wait"),
-    ("tracer.life_event", slices.LIFE_EVENT, "type pid tid creator time name"),
+    ("tracer.life_event", slices.LIFE_EVENT, "type pid tid creator time name uid gid"),
     (
         "tracer.wait",
         WAIT,

@@ -107,7 +107,10 @@ def test_a_listed_thread_is_announced_once_and_when_it_is_renamed() -> None:
 
 
 def test_an_argument_that_was_cut_off_is_left_out() -> None:
-    data = LIFE_EVENT.pack(RECORD_EXEC, TID, TID, 0, 0, b"psql") + b"psql\0postgres://anna:hunter2"
+    data = (
+        LIFE_EVENT.pack(RECORD_EXEC, TID, TID, 0, 0, b"psql", 0, 0)
+        + b"psql\0postgres://anna:hunter2"
+    )
 
     assert decode_life_events(data) == (ThreadRename(0, TID, TID, "psql", "psql"),)
 
@@ -193,7 +196,7 @@ def test_the_kernel_sums_sooner_when_the_burst_is_used_up() -> None:
 
 
 def test_a_fork_storm_uses_up_the_burst() -> None:
-    forks = [LIFE_EVENT.pack(RECORD_FORK, 1, 2, 1, 0, b"sh")] * limits.BURST_OF_LIFE_EVENTS
+    forks = [LIFE_EVENT.pack(RECORD_FORK, 1, 2, 1, 0, b"sh", 0, 0)] * limits.BURST_OF_LIFE_EVENTS
 
     settings = settings_after(ThreadRecords(life_events=forks))
 
@@ -201,8 +204,8 @@ def test_a_fork_storm_uses_up_the_burst() -> None:
 
 
 def test_an_exit_is_not_prolonged_by_the_next_owner_of_the_tid() -> None:
-    exited = LIFE_EVENT.pack(RECORD_EXIT, TID, TID, 0, 2 * 10**9, b"launcher")
-    executed = LIFE_EVENT.pack(RECORD_EXEC, TID, TID, 0, 3 * 10**9, b"shop") + b"./shop\0"
+    exited = LIFE_EVENT.pack(RECORD_EXIT, TID, TID, 0, 2 * 10**9, b"launcher", 0, 0)
+    executed = LIFE_EVENT.pack(RECORD_EXEC, TID, TID, 0, 3 * 10**9, b"shop", 0, 0) + b"./shop\0"
     records = ThreadRecords([running(TID, 3, 4)], life_events=[exited, executed])
 
     assert ThreadExit(2, TID, TID, 0) in ThreadObserver(1).observe(records, 4).life_events
