@@ -69,7 +69,7 @@ def c_program(profile: dict[str, int] = PROFILE) -> RunState:
     return state
 
 
-def python_without_perf_support() -> RunState:
+def python_without_perf_support(library: str = "libc.so.6") -> RunState:
     """Return a run in which perf saw memmove, and the sampler saw build_csv in the same thread."""
     state = make_state(has_cluster=False)
 
@@ -77,9 +77,7 @@ def python_without_perf_support() -> RunState:
         return state.table.stack_id([state.table.intern(frame) for frame in frames])
 
     eval_loop = make_frame("_PyEval_EvalFrameDefault", "python3.11")
-    state.apply(
-        SampleBatch(samples(stack_of(eval_loop, make_frame("memmove", "libc.so.6")), 50, 1))
-    )
+    state.apply(SampleBatch(samples(stack_of(eval_loop, make_frame("memmove", library)), 50, 1)))
     in_python = samples(stack_of(managed_frame("build_csv", "/srv/slow.py", 17)), 20, 1)
     state.apply(RuntimeSampleBatch(tuple(sample._replace(event=ON_CPU) for sample in in_python)))
     advance(state, 2)
@@ -389,6 +387,19 @@ async def test_a_box_highlights_its_row_of_perf_top(tmp_path: Path) -> None:
 async def test_without_root_there_is_one_graph_as_with_root(tmp_path: Path) -> None:
     async with flamegraph(tmp_path, python_without_perf_support()) as (_, screen):
         assert not screen.native.display
+
+
+@pytest.mark.parametrize(
+    ("library", "is_named"),
+    [("libsqlite3.so.0", True), ("libc.so.6", False), ("libpython3.11.so.1.0", False)],
+)
+async def test_the_pane_names_a_busy_library_that_polled_stacks_lack(
+    tmp_path: Path, library: str, is_named: bool
+) -> None:
+    async with dashboard(tmp_path, python_without_perf_support(library)) as run:
+        assert (
+            f"100% of the time is in {library.partition('.so')[0]}," in await run.text()
+        ) is is_named
 
 
 async def test_python_and_perf_frames_are_shown_but_not_joined(tmp_path: Path) -> None:
