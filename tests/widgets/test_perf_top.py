@@ -198,6 +198,14 @@ async def test_a_main_call_gets_the_room_of_qualifiers_and_directories(tmp_path:
         assert "run_query → sqlite3_step" in widget_text(pane)
 
 
+async def test_a_few_samples_name_an_only_caller_but_no_share(tmp_path: Path) -> None:
+    scenario = cpu_bound().cpu_samples(100, "main app").cpu_samples(5, "load app", "read libc.so.6")
+    scenario.cpu_samples(3, "load app", "malloc libc.so.6")
+    scenario.cpu_samples(2, "save app", "malloc libc.so.6")
+    async with shown(scenario, tmp_path) as pane:
+        assert "read from load" in widget_text(pane) and "% from" not in widget_text(pane)
+
+
 @pytest.mark.parametrize(("others", "note"), [(10, "from yield_to"), (45, "55% from yield_to")])
 async def test_a_caller_has_its_share_unless_it_is_almost_the_only_one(
     tmp_path: Path, others: int, note: str
