@@ -106,7 +106,8 @@ def test_it_has_the_programs_of_the_store(
 
 def test_it_has_the_man_page_and_the_schemas(bundle: Path) -> None:
     assert (bundle / "share/man/man1/kvtop.1").is_file()
-    assert len(list(bundle.glob("share/kvtop/schemas/*.json"))) == 3
+    bundled, published = bundle / "share/kvtop/schemas", SCRIPT.parents[1] / "docs/schemas"
+    assert sorted(os.listdir(bundled)) == sorted(os.listdir(published))
 
 
 def test_only_root_may_change_what_root_has_unpacked(tarball: Path) -> None:
