@@ -132,7 +132,8 @@ class RouteChange(Struct, frozen=True):
         symptom of a delay elsewhere.
         """
         return any(
-            cost.state is not ThreadState.ON_CPU and (cost.calls or cost.function or cost.waiters)
+            cost.state is not ThreadState.ON_CPU
+            and (cost.phase is Phase.CALLING or cost.function or cost.waiters)
             for cost in self.row
         )
 
