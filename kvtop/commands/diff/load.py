@@ -26,9 +26,19 @@ from typing import NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
+from kvtop.analysis.requests.stages import Phase
 from kvtop.commands.diff.functions import MAX_DRIFT
 from kvtop.commands.diff.metrics import MIN_NOTABLE_RATIO, MetricChange, Role
-from kvtop.commands.diff.model import CPU, LATENCIES, MEAN_LATENCY, OPS, Block, Pair, Run
+from kvtop.commands.diff.model import (
+    CPU,
+    LATENCIES,
+    MAX_UNATTRIBUTED_SHARE,
+    MEAN_LATENCY,
+    OPS,
+    Block,
+    Pair,
+    Run,
+)
 from kvtop.commands.diff.routes import MIN_CHANGE_OF_SECONDS, RouteChange
 
 _MIN_WAITING_CLIENTS = 0.5
@@ -211,19 +221,32 @@ def _only_queue(light: Sequence[Run], heavy: Sequence[Run]) -> bool:
     for name, route in heavy[0].routes.items():
         if not all(name in run.routes for run in (*light, *heavy)):
             return False
-        old, new = (_route_seconds(side, name, is_queueing=False) for side in (light, heavy))
+        old, new = (_working_seconds(side, name) for side in (light, heavy))
         if new > MAX_DRIFT * old and new - old >= MIN_CHANGE_OF_SECONDS:
             return False
         added_work += route.whole.requests * (new - old)
-        old, new = (_route_seconds(side, name, is_queueing=True) for side in (light, heavy))
+        old, new = (_queued_seconds(side, name) for side in (light, heavy))
         added_queueing += route.whole.requests * (new - old)
     return added_queueing > max(added_work, 0.0)
 
 
-def _route_seconds(side: Sequence[Run], name: str, is_queueing: bool) -> float:
-    """Return the mean seconds for which a request of a route queues, or does anything else."""
+def _queued_seconds(side: Sequence[Run], name: str) -> float:
+    """Return the mean seconds for which a request of a route queues."""
     costs = (cost for run in side for cost in run.routes[name].whole.costs.values())
-    return sum(cost.seconds for cost in costs if cost.is_queueing is is_queueing) / len(side)
+    return sum(cost.queued_seconds for cost in costs) / len(side)
+
+
+def _working_seconds(side: Sequence[Run], name: str) -> float:
+    """Return the mean seconds for which a request of a route does anything but queue.
+
+    A little unattributed time is evidence of neither. A lot of it could hide a regression.
+    """
+    return sum(
+        cost.seconds - cost.queued_seconds
+        for route in (run.routes[name] for run in side)
+        for cost in route.whole.costs.values()
+        if cost.phase is not Phase.UNKNOWN or route.unattributed_share >= MAX_UNATTRIBUTED_SHARE
+    ) / len(side)
 
 
 def _latency(block: Block) -> float:

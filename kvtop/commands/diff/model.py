@@ -57,6 +57,9 @@ MICROSECONDS_PER_SECOND = 1_000_000
 NOT_SAMPLED = Frame("[not sampled]", "", FrameKind.UNKNOWN)
 """A placeholder frame for the CPU time of a command that its samples do not account for."""
 
+CONTENDED = ThreadState.RUNNABLE, ThreadState.GIL
+"""The states of a thread that could run if it had no competitors."""
+
 _SERVER_TERMS = {"ops/s": "req/s", FAILED_OPERATIONS: FAILED}
 
 _MAX_UNSYMBOLIZED_GAP = 0.25
@@ -195,12 +198,14 @@ class RouteCost(Struct, frozen=True):
     plain_title: str = ""
     """The title without what the stacks of this run add to it, such as a function or "compressing".
     Empty if they add nothing."""
+    contended_seconds: float = 0.0
+    """The part of ``seconds`` in which the awaited worker or server waits for a CPU or the GIL."""
 
     @property
-    def is_queueing(self) -> bool:
-        """Whether the requests wait for a thread, a lock or a CPU that other requests may have."""
+    def queued_seconds(self) -> float:
+        """The time spent waiting for a thread, a lock or a CPU that other requests may have."""
         is_queued = self.phase.is_for_others or self.phase is Phase.AWAITING_THREAD
-        return is_queued or self.state in (ThreadState.RUNNABLE, ThreadState.GIL)
+        return self.seconds if is_queued or self.state in CONTENDED else self.contended_seconds
 
     def seconds_in(self, symbol: str) -> float:
         """Return the seconds per request that one of `waiters` has."""

@@ -18,7 +18,14 @@ from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import Route, Traffic, measure_traffic
 from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import RouteTable, Row
-from kvtop.commands.diff.model import MAX_UNATTRIBUTED_SHARE, RouteBlock, RouteCost, RouteRun, Run
+from kvtop.commands.diff.model import (
+    CONTENDED,
+    MAX_UNATTRIBUTED_SHARE,
+    RouteBlock,
+    RouteCost,
+    RouteRun,
+    Run,
+)
 from kvtop.commands.diff.time_blocks import MAX_BLOCKS, MAX_ROUTES
 from kvtop.diagnosis.wording.phrases import function_name
 from kvtop.diagnosis.wording.rows import is_query, row_phrase, row_title
@@ -44,7 +51,8 @@ def read_routes(state: RunState, start: float, with_blocks: bool) -> dict[str, R
         routes[route.name] = RouteRun(
             _costs(route, functions.named(route.table), partial(_waiters, state, functions)),
             [_costs(part, part.table) for part in parts if part is not None and _is_known(part)],
-            counts_calls=any(request.calls is not None for request in own),
+            counts_calls=any(request.calls is not None for request in own)
+            and not any(row.has_mixed_up_calls for row in route.table.rows),
             unattributed_share=_unattributed_share(route.table),
         )
     return routes
@@ -129,10 +137,16 @@ def _costs(
             is_query=row.phase is Phase.CALLING and is_query(row),
             waiters=waiters(row),
             plain_title=_plain_title(row),
+            contended_seconds=sum(one.times.mean for one in row.reasons if one.state in CONTENDED),
         )
         key = _key_across_runs(row) if row.hops else row.key
         if same := costs.get(key):
-            cost = replace(same, seconds=same.seconds + cost.seconds, calls=same.calls + cost.calls)
+            cost = replace(
+                same,
+                seconds=same.seconds + cost.seconds,
+                calls=same.calls + cost.calls,
+                contended_seconds=same.contended_seconds + cost.contended_seconds,
+            )
         costs[key] = cost
     return RouteBlock(route.count, costs)
 

@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 
 import pytest
+from msgspec.structs import replace
 
+from kvtop.analysis.requests.stages import Phase
 from kvtop.commands.diff.comparison import compare
 from kvtop.commands.diff.headline import headline
 from kvtop.commands.diff.host_load import HostLoad
@@ -182,3 +184,26 @@ def test_the_table_by_route_judges_each_route() -> None:
         "GET /get 90 → 90 2 ms → 2 ms 2 ms → 2 ms worse: failed/req 0.0% → 10.0%",
         "GET /old 5 → – 1 ms → – 1 ms → – only before",
     ]
+
+
+@pytest.mark.parametrize(
+    ("phase", "contended", "expected"),
+    [
+        pytest.param(Phase.POOL, 0.012, Judgment.CHANGED, id="workers that wait for a CPU"),
+        pytest.param(Phase.UNKNOWN, 0.0, Judgment.CHANGED, id="a little unattributed time"),
+        pytest.param(Phase.POOL, 0.0, Judgment.WORSE, id="workers that take longer"),
+    ],
+)
+def test_more_clients_are_recognized_although_not_all_of_their_time_is_in_a_queue(
+    phase: Phase, contended: float, expected: Judgment
+) -> None:
+    pair = compared(Service(100, 0.020, queued=0.010), Service(100, 0.050, queued=0.040)).pair
+    route = pair.after[0].routes["GET /"]
+    costs = dict(route.whole.costs)
+    costs[Phase.QUEUED] = replace(costs[Phase.QUEUED], seconds=0.028)
+    costs[phase] = replace(
+        costs[Phase.WORKING], phase=phase, seconds=0.012, contended_seconds=contended
+    )
+    pair.after[0].routes = {"GET /": replace(route, whole=replace(route.whole, costs=costs))}
+
+    assert compare(pair).conclusion.judgment is expected
