@@ -17,6 +17,7 @@ from kvtop.analysis.run_metrics import (
     fdatasync_p99,
     median_of_known,
 )
+from kvtop.analysis.time_series import sum_points
 from kvtop.analysis.timeline import timeline_of
 from kvtop.commands.diff.model import (
     CPU,
@@ -131,6 +132,13 @@ class BlockReader:
         self._native_stacks_only = selection.everything or selection.event is not None
         self._counter_labels = self._selected(state.counters.labels)
         self._counters = self._collect_counters()
+        usage = state.processes.usage_over_time
+        self._resident_bytes = sum_points(
+            usage[label].pss.since(-inf) for label in self._selected(usage)
+        )
+        """The targets' total memory over time. A shared page counts once."""
+        is_job = not (selection.is_partial or self._load_intervals)
+        self._whole_command = state.command_exit if is_job else None
         self._cpu_from_samples = CPU not in self._counters and is_clock_event(event)
 
     def whole(self, start: float, end: float) -> Block:
@@ -295,14 +303,14 @@ class BlockReader:
         block.gauges |= {name: (value, 1.0) for name, value in gauges.items() if value is not None}
 
     def _memory(self, start: float, end: float) -> float | None:
-        """Return the sum of the targets' median resident sizes. A shared page counts once."""
-        usage = self._state.processes.usage_over_time
-        medians = (
-            median_of_known(size for time, size in usage[label].pss.since(start) if time < end)
-            for label in self._selected(usage)
-        )
-        known = [median for median in medians if median is not None]
-        return sum(known) if known else None
+        """Return the median of the targets' total resident size, or the peak of a whole command.
+
+        Polling misses a command's short-lived processes, but the kernel knows the largest of them.
+        """
+        if (command := self._whole_command) is not None:
+            sizes = command.peak_rss, *(size for _, size in self._resident_bytes)
+            return max(filter(None, sizes), default=None)
+        return median_of_known(size for time, size in self._resident_bytes if start <= time < end)
 
     def _nodes_down(self, start: float, end: float) -> int | None:
         histories = self._state.cluster.role_history
