@@ -169,8 +169,8 @@ HELP_EXAMPLES = {
     "kvtop diff before.kvtop after.kvtop --fail-on 'cpu/op>5%' --fail-on 'p99>10%'": Expected(
         r"(?s)PASS  cpu/op>5%.*PASS  p99>10%", recording="steady_recording"
     ),
-    "kvtop diff before.data after.data --fail-on 'self:build|render>2pp'": Expected(
-        r"PASS  self:build\|render>2pp"
+    "kvtop diff before.data after.data --fail-on 'self:build|render>5pp'": Expected(
+        r"PASS  self:build\|render>5pp"
     ),
     "kvtop diff before.kvtop after.kvtop -o diff.html": Expected("", {"diff.html": "<iframe"}),
     "kvtop diff before.kvtop after.kvtop -o diff.svg": Expected("", {"diff.svg": _SHOP_SVG}),

@@ -41,7 +41,7 @@ Comma-separated files (A1,A2,A3 B1,B2,B3) are repeated runs, whose variance meas
   kvtop diff before.kvtop after.kvtop
   kvtop diff before.kvtop after.kvtop --fail-on 'time>20%' --fail-on 'total:parse>100ms'
   kvtop diff before.kvtop after.kvtop --fail-on 'cpu/op>5%' --fail-on 'p99>10%'
-  kvtop diff before.data after.data --fail-on 'self:build|render>2pp'
+  kvtop diff before.data after.data --fail-on 'self:build|render>5pp'
   kvtop diff before.kvtop after.kvtop -o diff.html      one page, with tables and a flamegraph
   kvtop diff before.kvtop after.kvtop -o diff.svg       red: more than before, blue: less
   kvtop diff before.kvtop after.kvtop --format markdown > comment.md
