@@ -326,10 +326,10 @@ _PROGRAM_COMPUTES = at_least(
 _HOST_LIMITS: tuple[Rule[HostOfProgram], ...] = (
     Rule(
         "swapping",
-        "The host is out of memory and reads pages back from swap.",
+        "The host reads pages back from swap, after a shortage or because of a cgroup's limit.",
         (at_least(Host.swap_ins_per_second, *MIN_SWAP_INS),),
-        lambda host: "The host is out of memory and swapping",
-        "give the host more memory; kvtop -a lists the programs that use it",
+        lambda host: "The host reads from swap",
+        "give the host or the container more memory; kvtop -a lists who uses it",
         lambda host: (
             f"{rounded_number(host.swap_ins_per_second)} pages per second are read back from swap."
         ),
