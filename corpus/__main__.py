@@ -100,7 +100,7 @@ def main() -> None:
     cases = [case for case in cases if not names or names & {case.name, case.group}]
     try:
         if options.action == "record":
-            record_cases(cases)
+            record_cases([case for case in cases if case.name in names or not case.needs_guest])
         elif missing := " ".join(case.name for case in cases if not case.recording.exists()):
             raise RecordError(f"not recorded yet; run python -m corpus record {missing}")
         else:

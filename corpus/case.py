@@ -62,6 +62,9 @@ class Case:
     whole_machine: bool = False
     """Whether kvtop runs with ``-a`` instead of attaching. It then sees only the case's
     processes."""
+    needs_guest: bool = False
+    """Whether the case must be recorded in a small virtual machine, whose network it uses. It is
+    recorded only if it is named."""
     options: str = ""
     """Extra command-line options for kvtop."""
     load: list[str] = field(default_factory=list)

@@ -17,7 +17,7 @@ from corpus.replay import Report
 from corpus.workspace import SYSTEM_PATH, RecordError
 
 HOST_NAME = "corpus"
-_UNSHARE = "unshare", "--net", "--uts", "--ipc", "--pid", "--mount-proc", "--kill-child"
+_UNSHARE = "unshare", "--uts", "--ipc", "--pid", "--mount-proc", "--kill-child"
 """The command prefix that gives a case its own namespaces, so that it can use fixed ports, sees no
 other process, and leaves none behind."""
 _ENTER = "sh", "-c", f'hostname {HOST_NAME} && ip link set lo up && exec "$@"', "sh"
@@ -31,7 +31,8 @@ def record(case: Case, directory: Path = RECORDINGS) -> Report:
     live = LiveRun(case)
     # With -a, kvtop records this command line, so it must not have the checkout's path.
     python = os.path.relpath(sys.executable, CORPUS.parent)
-    command = [*_UNSHARE, *_ENTER, python, "-m", "corpus.live", case.name]
+    network = [] if case.needs_guest else ["--net"]
+    command = [*_UNSHARE, *network, *_ENTER, python, "-m", "corpus.live", case.name]
     environment = os.environ | {"PATH": SYSTEM_PATH}
     # On Ctrl-C, subprocess.run would kill the child before it has stopped its servers.
     if subprocess.Popen(command, cwd=CORPUS.parent, env=environment).wait():
