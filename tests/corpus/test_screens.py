@@ -258,7 +258,7 @@ async def test_a_headline_without_room_for_its_end_says_so() -> None:
 
     async with app.run_test(size=(80, 20)) as pilot:
         await pilot.pause()
-        assert "the event loop …" in screen_text(app)
+        assert "send_message …" in screen_text(app)
 
 
 async def test_a_short_recording_fills_the_time_axis() -> None:
@@ -268,7 +268,7 @@ async def test_a_short_recording_fills_the_time_axis() -> None:
 
     async with app.run_test(size=(120, 40)) as pilot:
         await pilot.pause()
-        assert " -14 s " in widget_text(app.shown.dashboard.perf_stat)
+        assert " last 14 s " in widget_text(app.shown.dashboard.perf_stat)
 
 
 async def test_the_source_pane_of_a_stripped_function_has_callees_and_callers() -> None:
