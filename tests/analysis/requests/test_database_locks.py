@@ -6,7 +6,16 @@ import pytest
 from msgspec.structs import replace
 
 from kvtop.analysis.requests.attribution import Attributor
-from kvtop.model.events import Hop, KernelState, RequestObservations, ThreadState
+from kvtop.model.events import (
+    Hop,
+    KernelState,
+    Precision,
+    RequestObservations,
+    ThreadInterval,
+    ThreadObservations,
+    ThreadState,
+)
+from tests.diagnosis.scenario import Scenario
 from tests.factories.observed import OTHER_THREAD, PID, Calling, InState, observed
 
 UPDATE = "UPDATE stock SET n = ?"
@@ -89,3 +98,18 @@ def test_a_followed_server_must_confirm_a_lock_whose_holder_was_not_traced(
 def test_a_wait_without_a_waker_is_a_timer_unless_it_goes_on(is_unanswered: bool) -> None:
     report = observed(UPDATE, [InState(KernelState.EVENTS, 1.0)], 5.0, is_unanswered=is_unanswered)
     assert waits_for_transaction(report, PID) is is_unanswered
+
+
+@pytest.mark.parametrize(
+    ("name", "polled", "expected"),
+    [("port 5432", KernelState.TRANSACTION, True), (UPDATE, KernelState.EVENTS, False)],
+    ids=["sent before tracing began", "commit after the lock"],
+)
+def test_a_poll_during_the_wait_decides(name: str, polled: KernelState, expected: bool) -> None:
+    report = observed(name, [InState(KernelState.EVENTS, 1.0)], 5.0, is_unanswered=True)
+    poll = ThreadInterval(PID, PID, 5.0, 5.9, 0.9, polled, Precision.SAMPLED)
+    threads = Scenario().event(ThreadObservations(6.0, (poll,))).state.threads.by_tid
+
+    [request] = Attributor(report, threads=threads, blocked_pids={PID}).requests()
+
+    assert (request.stages[-1].work.state is ThreadState.TRANSACTION) is expected
