@@ -107,7 +107,7 @@ def test_it_has_the_programs_of_the_store(
 def test_it_has_the_man_page_and_the_schemas(bundle: Path) -> None:
     assert (bundle / "share/man/man1/kvtop.1").is_file()
     bundled, published = bundle / "share/kvtop/schemas", SCRIPT.parents[1] / "docs/schemas"
-    assert sorted(os.listdir(bundled)) == sorted(os.listdir(published))
+    assert {file.name for file in bundled.iterdir()} == {file.name for file in published.iterdir()}
 
 
 def test_only_root_may_change_what_root_has_unpacked(tarball: Path) -> None:
