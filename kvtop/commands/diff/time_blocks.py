@@ -104,7 +104,8 @@ def measured_span(state: RunState) -> tuple[float, float]:
     if first_sample is not None and last_sample is not None:
         # An idle target has no samples, although perf is still running.
         sampled_until = max(last_sample, state.pipeline.time) if state.pipeline else last_sample
-        spans.append((first_sample, sampled_until))
+        sampled_since = min(first_sample, state.sampled_spans.first or inf)
+        spans.append((sampled_since, sampled_until))
     cpu_counters = (state.counters.total(label, CPU) for label in state.counters.labels)
     if cpu_spans := [span for counter in cpu_counters if counter and (span := _span(counter))]:
         spans.append(_union(cpu_spans))

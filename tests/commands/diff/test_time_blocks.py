@@ -5,9 +5,20 @@ from __future__ import annotations
 import pytest
 
 from kvtop.commands.diff.model import MEMORY, Selection
-from kvtop.commands.diff.time_blocks import BlockReader, why_requests_are_ignored
-from kvtop.model.events import CommandExit, ProcessUsage, ServedRequests
+from kvtop.commands.diff.time_blocks import BlockReader, measured_span, why_requests_are_ignored
+from kvtop.model.events import (
+    CommandExit,
+    PipelineStats,
+    ProcessUsage,
+    SampleBatch,
+    ServedRequests,
+    StackSample,
+)
+from kvtop.model.profile.ring import SampleRing
+from kvtop.model.profile.stacks import StackTable
+from kvtop.model.state.run_state import RunInfo, RunState
 from tests.diagnosis.served import light_server, route
+from tests.factories.stacks import stack
 
 
 @pytest.mark.parametrize(("responses", "is_compared"), [(50, True), (1, False)])
@@ -44,3 +55,12 @@ def test_the_memory_of_a_command_is_the_peak_that_its_report_gives() -> None:
     state.apply(CommandExit(2.0, 0.0, 0, 1.0, 0.1, cpus=2, peak_rss=45_000_000))
 
     assert BlockReader(state, Selection(), "cpu-clock").block(0, 2).gauge(MEMORY) == 45e6
+
+
+def test_a_waiting_program_is_measured_before_its_first_sample() -> None:
+    state = RunState(RunInfo("app", "", "", "", 100.0, 0.0), SampleRing(StackTable()))
+    sample = StackSample(111.9, 7, 7, "app", "cpu-clock", 1, stack(state.table, "main"))
+    state.apply(SampleBatch((sample,)))
+    state.apply(PipelineStats(112.0, 1, 0, 0, 0, 0.1, "cpu-clock", 99, "fp", sampled_seconds=11.0))
+
+    assert measured_span(state) == (101.0, 112.0)
