@@ -313,7 +313,7 @@ def _in_order(
     def comes_first(limit: Finding) -> bool:
         if cause is not None and cause.subject.run is not None:
             return limit.severity is Severity.CRITICAL  # The user asked where the time went.
-        if limit.kind is Kind.CPU_WAIT and has_large_cause:
+        if limit.kind in (Kind.CPU_WAIT, Kind.STEAL) and has_large_cause:
             return False  # The bottleneck's outline already shows the wait for a CPU.
         if limit.kind is Kind.MEMORY:
             # A leak matters more than speed, except in a server, whose clients come first.

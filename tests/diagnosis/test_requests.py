@@ -669,6 +669,16 @@ def test_a_busy_host_does_not_displace_a_large_cause_of_a_route(
     assert scenario.first.kind is first
 
 
+def test_steal_time_does_not_displace_a_large_cause_of_a_route() -> None:
+    scenario = Scenario(busy_cores=1.5, steal_cores=0.2)
+    scenario.process(RUNNING, cpu=0.4, runnable=0.5, **SERVER)
+    serve(scenario, InState(KernelState.RUNNING, 0.15), InState(KernelState.RUNNABLE, 0.25))
+    during = samples(scenario, ON_CPU, [0.01, 0.02], app("handle", 2), app("localize", 9))
+    scenario.event(RuntimeSampleBatch(tuple(during)))
+
+    assert [finding.kind for finding in scenario.diagnose().findings] == [Kind.CPU, Kind.STEAL]
+
+
 @pytest.mark.parametrize(
     ("computes", "shares"),
     [(0.05, ": 83% waiting for a CPU, 17% in "), (0.5, ": 67% in ")],
