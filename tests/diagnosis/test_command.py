@@ -134,6 +134,13 @@ def test_a_brief_wrapper_is_named_after_what_it_executes() -> None:
     assert run.executes("xz").runs(1.99).parts() == {"xz": 2}
 
 
+def test_runs_of_one_command_share_a_row_whatever_their_lengths() -> None:
+    run = CommandRun("sh loop.sh").waits(10, CHILD)
+    for pid, at, seconds in (20, 0, 4), (21, 4, 4), (22, 8, 1), (23, 9, 1):
+        run.process(pid, "sort words", at=at).runs(seconds)
+    assert run.parts() == {"4 commands like sort words": 10}
+
+
 def test_many_tiny_children_share_a_row() -> None:
     run = CommandRun("sh loop.sh").waits(1, CHILD)
     for index in range(500):
