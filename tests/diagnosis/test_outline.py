@@ -56,6 +56,15 @@ def test_a_slow_import_is_named_by_its_module_and_its_hot_function() -> None:
     assert "import schema.rules" in finding.headline and "find" in finding.headline
 
 
+def test_an_import_that_searches_a_long_path_names_its_system_call() -> None:
+    importlib = managed_frame("_call_with_frames_removed", "<frozen importlib._bootstrap>")
+    kernel = "do_syscall_64 [kernel.kallsyms]", "__x64_sys_openat [kernel.kallsyms]"
+    stack = app("<module>"), importlib, package("<module>", "schema/rules.py"), FIND, *kernel
+    finding = cpu_bound().cpu_samples(900, *stack).first
+    assert finding.rule_id == "slow-import"
+    assert finding.headline.endswith("mostly system calls, above all openat")
+
+
 def test_a_command_with_a_flat_profile_gets_its_largest_function() -> None:
     scenario = cpu_bound().cpu_samples(150, app("main"), app("largest"))
     for step in range(10):
