@@ -474,12 +474,27 @@ def _metrics(state: RunState, start: float) -> Iterator[tuple[TrackedMetric, Poi
         RUN_QUEUE,
         time_series.activity_metric(state, lambda process: process.run_queue_length, start),
     )
-    yield MEMORY_GROWTH, _growth(time_series.resident_bytes(state, start))
     if state.info.is_machine:
+        yield MEMORY_GROWTH, _growth_of_services(state, start)
         yield (
             DISK_BUSY,
             time_series.machine_metric(state, lambda machine: machine.disk_busy_share, start),
         )
+    else:
+        yield MEMORY_GROWTH, _growth(time_series.resident_bytes(state, start))
+
+
+def _growth_of_services(state: RunState, start: float) -> Points:
+    """Return the memory that the services gained. The machine's total would include kvtop's own."""
+    sizes: dict[int, int] = {}
+    points: list[tuple[float, float | None]] = []
+    for interval in activity_between(state, start, inf):
+        # An interval does not list the idle services.
+        listed = {activity.service.pid: activity.private_memory for activity in interval.services}
+        gained = sum(size - sizes.get(pid, size) for pid, size in listed.items())
+        points.append((interval.time, max(0.0, gained)))
+        sizes |= listed
+    return points[1:]
 
 
 def _request_rates(state: RunState, start: float) -> Points:

@@ -7,13 +7,18 @@ from itertools import groupby
 
 import pytest
 
+from corpus.case import read_cases
 from kvtop.analysis.changes import CPU_CORES, ChangeTracker, change_between
+from kvtop.formats.recording.reader import Recording
 from kvtop.model.events import (
+    MachineActivity,
     MarkerKind,
     ProcessUsage,
     RouteStats,
     SampleBatch,
     ServedRequests,
+    Service,
+    ServiceActivity,
     StackSample,
     TargetsChanged,
 )
@@ -270,3 +275,20 @@ def test_what_a_fault_causes_is_no_further_change(seconds_until_effect: int) -> 
     cluster.run(10)
 
     assert tracker.latest() == WindowStart(planted_at + 0.5, "the hotspot", min_seconds=1.5)
+
+
+@pytest.mark.parametrize("is_of_service", [True, False], ids=["a service", "kvtop itself"])
+def test_only_the_memory_of_services_restarts_a_machines_window(is_of_service: bool) -> None:
+    state = Recording.open(read_cases()["machine-quiet"].recording).empty_state()
+    tracker, starts = ChangeTracker(state), []
+    for second in range(1, 21):
+        grown = 20_000_000 * max(0, second - 14)
+        size = 10**8 + (grown if is_of_service else 0)
+        services = (ServiceActivity(Service("export", 7, (7,)), size, size),)
+        time, used = state.info.started + second, 10**9 + grown
+        state.apply(MachineActivity(time, 1.0, 0.1, 4, memory_used=used, services=services))
+        starts.append(tracker.latest())
+
+    assert {start.cause for start in starts if start} == (
+        {"memory began to grow"} if is_of_service else set()
+    )
