@@ -317,7 +317,7 @@ _PASSWORD_OPTION_OF = {
 }
 _PROGRAMS_WITH_HARMLESS_P = frozenset((
     "mkdir", "cp", "install", "tar", "time", "git", "cargo", "pytest", "nginx", "compose",
-    "systemctl", "journalctl", "mysql", "mariadb",
+    "systemctl", "journalctl", "mysql", "mariadb", "kvtop",
 ))  # fmt: skip
 """The programs whose ``-p WORD`` is known to be no password. For any other, it may be one."""
 _NO_PASSWORD = re.compile(r"\A(?:-|[\d.,:-]*+\Z)|[/=]")
