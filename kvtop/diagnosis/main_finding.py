@@ -37,7 +37,7 @@ from kvtop.analysis.outline.model import (
     Part,
     walk,
 )
-from kvtop.analysis.outline.tree import MIN_SHARE_OF_CHAIN, MIN_SHARE_OF_END
+from kvtop.analysis.outline.tree import MIN_SHARE_OF_CHAIN, MIN_SHARE_OF_END, MIN_SHARE_OF_PART
 from kvtop.analysis.requests.observed import UNNAMED_PROCESS
 from kvtop.analysis.requests.slow_route import SlowRoute
 from kvtop.analysis.requests.stages import Phase
@@ -507,7 +507,7 @@ def _cpu_use(place: Place, panes: Panes) -> str:
         # An entry point is on every stack, so only its self time is informative.
         rows = program_functions(profile.table, profile.counts)
         own = next((row.self_share for row in rows if row.frame == place.main.frame), 0.0)
-        if own and percent(own) != percent(shares[0]):
+        if own and shares[0] - own >= MIN_SHARE_OF_PART:
             return f"{path} uses {percent(own)} of {panes.quantity} itself"
     if not shares[-1] or profile.total < MIN_SAMPLES_FOR_SHARE:
         return f"{path} runs on the CPU"

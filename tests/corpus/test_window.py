@@ -102,10 +102,14 @@ async def replay_of(case: Case) -> AsyncIterator[Replay]:
         yield Replay(session, app, pilot)
 
 
+_SHARE_OF_FIRST_FUNCTION = r"^(?:(?! uses ).)*\) uses (\d+%) of (?:\w+'s )?CPU time"
+"""A second sentence of a headline may be about another function than the finding's."""
+
+
 def check_share(replay: Replay) -> None:
     """The headline's share of CPU time is that of its row in perf top."""
     finding, top = replay.finding, replay.dashboard.perf_top
-    share = number_in(replay.headline, r"\) uses (\d+%) of (?:\w+'s )?CPU time")
+    share = number_in(replay.headline, _SHARE_OF_FIRST_FUNCTION)
     if share and finding and finding.function and top.mode is Mode.FUNCTIONS:
         frame = finding.function.frame
         [row] = (row for row in top.items if row.frame and row.frame.function == frame)
