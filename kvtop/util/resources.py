@@ -11,6 +11,7 @@ from __future__ import annotations
 import errno
 import os
 import resource
+import sys
 
 OPEN_FILE_LIMITS_AT_START = resource.getrlimit(resource.RLIMIT_NOFILE)
 """The original soft and hard RLIMIT_NOFILE. kvtop raises its own limit, but restores these for a
@@ -101,6 +102,17 @@ def explain_shortage(error: BaseException | None) -> str:
     if isinstance(error, SystemError) and memory_ulimits():
         return _no_memory()
     return ""
+
+
+def print_fatal_shortage(shortage: str) -> None:
+    """Print the explanation of a shortage that ends kvtop.
+
+    Under a ulimit on memory, nothing is printed after it, because Python would report each
+    finalizer that lacks memory too.
+    """
+    print(f"kvtop: {shortage}", file=sys.stderr, flush=True)
+    if memory_ulimits():
+        sys.stderr = sys.__stderr__ = None  # type: ignore[misc]
 
 
 def _no_memory() -> str:
