@@ -10,7 +10,7 @@
 # CONTRIBUTING.md has the commands for rarer jobs.
 .DEFAULT_GOAL := run
 SHELL := /bin/bash
-# To choose the interpreter of a new environment: make run PYTHON=python3.12
+# To choose the interpreter of a new environment: make run PYTHON=/path/to/python3.15
 export PYTHON
 run bench: PYTHON_PREFERENCE := fast
 BIN := .venv/bin

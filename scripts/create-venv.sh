@@ -16,12 +16,12 @@ case " $* " in
 *" root-owned "*) download_path=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin ;;
 *) download_path=$PATH ;;
 esac
-uv_requirement='uv>=0.8,<1'
+uv_requirement='uv>=0.14,<1'
 
 # Usage: fail REASON
 fail() {
     cat >&2 <<EOF
-kvtop needs Python 3.11 or newer, and could not get it: $1.
+kvtop needs Python 3.15 or newer, and could not get it: $1.
 Set UV_PYTHON_INSTALL_MIRROR to a mirror that you can reach, or get a Python from conda or pyenv and
 name it: make run PYTHON=/path/to/python3. docs/install.md has an example.
 EOF

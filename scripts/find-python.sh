@@ -11,7 +11,7 @@
 #   root-owned   Accept only a Python that no ordinary user can change.
 set -u
 options=" $* "
-names="python3.13 python3.14 python3.12 python3.11 python3.15 python3"
+names="python3.15 python3"
 
 # Usage: only_root_can_change PATH
 # Checks the path, each link on the way to its file, and every directory above them. In a sticky
@@ -43,8 +43,8 @@ problem_of() {
         echo "is not installed"
     elif [ "${options#* root-owned }" != "$options" ] && ! is_root_owned "$python" 2>/dev/null; then
         echo "can be changed by an ordinary user, so root must not run kvtop with it"
-    elif ! "$python" -I -c 'import sys; assert sys.version_info >= (3, 11)' 2>/dev/null; then
-        echo "is not Python 3.11 or newer"
+    elif ! "$python" -I -c 'import sys; assert sys.version_info >= (3, 15)' 2>/dev/null; then
+        echo "is not Python 3.15 or newer"
     elif ! "$python" -I -c 'import ensurepip' 2>/dev/null; then
         echo "has no venv module (on Debian and Ubuntu, install the package ${1##*/}-venv)"
     fi
@@ -79,7 +79,7 @@ fi
 [ "${options#* fast }" = "$options" ] || print_first_suitable is_optimized
 print_first_suitable true
 case $options in
-*" root-owned "*) echo "Found no Python 3.11 or newer that only root can change." >&2 ;;
-*) echo "Found no Python 3.11 or newer." >&2 ;;
+*" root-owned "*) echo "Found no Python 3.15 or newer that only root can change." >&2 ;;
+*) echo "Found no Python 3.15 or newer." >&2 ;;
 esac
 exit 1

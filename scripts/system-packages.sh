@@ -53,7 +53,7 @@ may_install_servers() {
 }
 
 # Usage: apt_offers PACKAGE
-# A version with ~a, ~b or ~rc is a pre-release, such as Ubuntu 22.04's python3.11 (3.11.0~rc1).
+# A version with ~a, ~b or ~rc is a pre-release, such as 3.15.0~rc1. Ubuntu has shipped those.
 apt_offers() {
     candidate=$(LC_ALL=C apt-cache policy "$1" 2>/dev/null | grep -m 1 'Candidate: [0-9]') || return
     case "$1 $candidate" in
@@ -130,7 +130,7 @@ pacman) install="pacman -S --noconfirm" ;;
 esac
 
 if [ "$mode" = python ]; then
-    need python3.13 "python3.13-venv|python3.14-venv|python3.12-venv|python3.11-venv" python3.12 python
+    need python3.15 python3.15-venv python3.15 python
     install_wanted
 fi
 

@@ -147,7 +147,7 @@ def _is_in_initial_pid_namespace() -> bool:
 
 
 def _has_perf_jit() -> bool:
-    return sys.version_info >= (3, 13) and bool(sysconfig.get_config_var("PY_HAVE_PERF_TRAMPOLINE"))
+    return bool(sysconfig.get_config_var("PY_HAVE_PERF_TRAMPOLINE"))
 
 
 _LOCK_MEMORY_BEYOND_LIMIT = """
@@ -168,7 +168,7 @@ ALL_CPUS = Feature("permission to sample all CPUs", lambda: _perf_records("-a", 
 TRACEPOINTS = Feature(
     "permission to record tracepoints", lambda: _perf_records("-e", "sched:sched_switch")
 )
-PERF_JIT = Feature("Python 3.13 with -X perf_jit", _has_perf_jit)
+PERF_JIT = Feature("a Python with -X perf_jit", _has_perf_jit)
 BPF_KERNEL = Feature("Linux 5.15 with BTF", _kernel_supports_bpf)
 BPF = Feature("permission to load BPF, libbpf, and Linux 5.15 with BTF", _bpf_works)
 

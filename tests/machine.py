@@ -7,16 +7,14 @@ import os
 from collections.abc import Callable, Mapping
 from multiprocessing import get_context
 from pathlib import Path
-from typing import TypeVar
 
 from tests.environment import MOUNTS, OTHER_USER
 
-T = TypeVar("T")
 _CLONE_NEWNS = 0x20000  # <sched.h>
 _MS_BIND, _MS_REC, _MS_PRIVATE = 0x1000, 0x4000, 0x40000  # <sys/mount.h>
 
 
-def on_machine(files: Mapping[str, Path | None], function: Callable[[], T], user: int = 0) -> T:
+def on_machine[T](files: Mapping[str, Path | None], function: Callable[[], T], user: int = 0) -> T:
     """Call a function in a forked child with its own mounts, and return its result.
 
     ``files`` maps each mount point to the file or directory to bind there, or to None for an empty

@@ -10,14 +10,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Generator
-from typing import TypeVar
 
 import pytest
 
 ALLOWED_REASONS = {
     # The version of Python
-    "needs Python 3.13 with -X perf_jit",
-    "needs the offsets that Python publishes since 3.13",
+    "needs a Python with -X perf_jit",
     "the polling sampler reads this version",
     # The hardware, and how the kernel was built and configured
     "this machine counts cycles",
@@ -36,8 +34,6 @@ ALLOWED_REASONS = {
     # The corpus has no known false claim
     "got empty parameter set for (name, claim)",
 }
-
-Report = TypeVar("Report", pytest.TestReport, pytest.CollectReport)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -62,7 +58,9 @@ def pytest_make_collect_report(
     return _fail_unlisted_skip((yield), collector.config)
 
 
-def _fail_unlisted_skip(report: Report, config: pytest.Config) -> Report:
+def _fail_unlisted_skip[Report: (pytest.TestReport, pytest.CollectReport)](
+    report: Report, config: pytest.Config
+) -> Report:
     is_skip = report.skipped and not hasattr(report, "wasxfail")
     if not is_skip or not config.getoption("strict_skips"):
         return report
@@ -72,7 +70,7 @@ def _fail_unlisted_skip(report: Report, config: pytest.Config) -> Report:
     return report
 
 
-def _reason(report: Report) -> str:
+def _reason[Report: (pytest.TestReport, pytest.CollectReport)](report: Report) -> str:
     _file, _line, message = report.longrepr
     return message.removeprefix("Skipped: ")
 

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.live
 
 ROOT = Path(__file__).parents[1]
 TOO_OLD = 'case "$*" in *version_info*) exit 1;; esac'
-"""Stands in for Python 3.10: it fails the check of its version."""
+"""Stands in for Python 3.14: it fails the check of its version."""
 UNIX_TOOLS = "cat chmod dirname find grep id mkdir mktemp realpath rm sed sort tail ln readlink"
 
 
@@ -88,7 +88,7 @@ def test_a_failed_download_ends_make_with_the_reason_and_the_fix(system: OldSyst
     result = system.run("make", "-C", checkout, "run")
 
     assert result.returncode == 2
-    assert "kvtop needs Python 3.11 or newer" in result.stderr
+    assert "kvtop needs Python 3.15 or newer" in result.stderr
     assert "no such host" in result.stderr
     assert "make run PYTHON=" in result.stderr
     assert "not found" not in result.stderr
@@ -108,22 +108,22 @@ def test_an_old_python_that_the_user_chose_is_refused(system: OldSystem) -> None
     result = system.create_venv(PYTHON="python3")
 
     assert result.returncode == 2
-    assert result.stderr.startswith("PYTHON=python3 is not Python 3.11 or newer.")
+    assert result.stderr.startswith("PYTHON=python3 is not Python 3.15 or newer.")
 
 
 def test_an_installed_python_is_found_by_its_versioned_name(system: OldSystem) -> None:
-    python = write_script(system.programs / "python3.12", "true")
+    python = write_script(system.programs / "python3.15", "true")
 
     assert system.run(ROOT / "scripts/find-python.sh").stdout == f"{python}\n"
 
 
 @needs(OTHER_USER)
-@pytest.mark.parametrize("changeable", ["bin/python3.12", "bin", "lib/os.py", "lib"])
+@pytest.mark.parametrize("changeable", ["bin/python3.15", "bin", "lib/os.py", "lib"])
 def test_root_does_not_get_a_python_that_another_user_can_change(
     system: OldSystem, changeable: str
 ) -> None:
     library = write_script(system.directory / "lib/os.py", "")
-    write_script(system.programs / "python3.12", f'case "$*" in *print*) echo {library};; esac')
+    write_script(system.programs / "python3.15", f'case "$*" in *print*) echo {library};; esac')
     find = ROOT / "scripts/find-python.sh", "root-owned"
     assert system.run(*find).returncode == 0
 
@@ -143,7 +143,7 @@ def test_root_does_not_get_a_python_through_a_link_that_another_user_can_change(
     links = system.directory / "links"
     links.mkdir(mode=0o755)
     (links / "python").symlink_to(python)
-    (system.programs / "python3.12").symlink_to("../links/python")
+    (system.programs / "python3.15").symlink_to("../links/python")
     find = ROOT / "scripts/find-python.sh", "root-owned"
     assert system.run(*find).returncode == 0
 

@@ -18,13 +18,11 @@ UBUNTU_22_04 = COMMON | {
     "linux-tools-generic": "5.15.0.130",
     "libbpf0": "1:0.5.0-1",
     "libdw1": "0.186-1",
-    "python3.11-venv": "3.11.0~rc1-1~22.04",
 }
 UBUNTU_24_04 = COMMON | {
     "linux-tools-generic": "6.8.0-51",
     "libbpf1": "1:1.3.0-2",
     "libdw1t64": "0.190-1",
-    "python3.12-venv": "3.12.3-1",
 }
 UBUNTU_26_04 = UBUNTU_24_04 | {"linux-perf": "7.0.0-1"}
 
@@ -126,12 +124,12 @@ def test_a_package_that_cannot_be_installed_does_not_block_the_others(tmp_path: 
 
 
 def test_python_comes_from_the_distribution(tmp_path: Path) -> None:
-    installed, _ = install_as_root(tmp_path, "python", UBUNTU_24_04)
+    installed, _ = install_as_root(tmp_path, "python", {"python3.15-venv": "3.15.1-1"})
 
-    assert installed == {"python3.12-venv"}
+    assert installed == {"python3.15-venv"}
 
 
 def test_a_release_candidate_of_python_is_not_installed(tmp_path: Path) -> None:
-    installed, _ = install_as_root(tmp_path, "python", UBUNTU_22_04)
+    installed, _ = install_as_root(tmp_path, "python", {"python3.15-venv": "3.15.0~rc1-1"})
 
     assert installed == set()

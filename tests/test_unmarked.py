@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import sys
-
 import pytest
 
 from tests import unmarked
@@ -17,9 +15,8 @@ VIOLATIONS = {
     "looks up a host": "def test(): socket.getaddrinfo('127.0.0.1', 80)",
     "is skipped on some machines": "@pytest.mark.skipif(False, reason='')\ndef test(): pass",
     "has to run alone": "@pytest.mark.alone\ndef test(): pass",
+    "sleeps": "def test(): time.sleep(0.001)",
 }
-if sys.version_info >= (3, 13):  # Older ones have no audit event for it.
-    VIOLATIONS["sleeps"] = "def test(): time.sleep(0.001)"
 
 
 @pytest.fixture(autouse=True)

@@ -21,15 +21,11 @@ jobs:
     env:
       TESTS: ${{ github.event_name == 'schedule' && 'make test-all' || '.ci/run' }}
       PYTEST_ADDOPTS: --strict-skips
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.12", "3.13", "3.14"]
     steps:
       - uses: actions/checkout@v7
       - uses: actions/setup-python@v7
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
       - name: Install perf and allow profiling
         run: |
           sudo sysctl kernel.perf_event_paranoid=-1 kernel.kptr_restrict=0 kernel.yama.ptrace_scope=0
@@ -50,7 +46,7 @@ jobs:
       - uses: actions/checkout@v7
       - uses: actions/setup-python@v7
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - run: python -m pip install -e .
       - name: Simulate Raft clusters with new seeds
         run: |
@@ -59,8 +55,8 @@ jobs:
           echo "Seeds $first to $((first + seeds - 1))"
           python -m tests.sim --first "$first" --seeds "$seeds"
 
-  # The README's commands, in containers in which root may neither mount nor use perf. Debian 12 has
-  # Python 3.11.2. Ubuntu 22.04 has only Python 3.10, so make has to download a newer one.
+  # The README's commands, in containers in which root may neither mount nor use perf. None of them has
+  # Python 3.15, so make has to download it.
   container:
     runs-on: ubuntu-24.04
     timeout-minutes: 30

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
-from typing import TypeVar
 
 from benchmarks.micro.timer import repeat
 from kvtop.collectors.perf.script.parser import ScriptParser
@@ -104,7 +103,6 @@ _META = ProfileMeta("benchmark")
 _LAST_30_SECONDS = SampleFilter(start=570)
 _ONE_NODE = SampleFilter(labels=frozenset({"node1"}))
 Profile = tuple[StackTable, dict[int, int]]
-Data = TypeVar("Data")
 
 
 def _profile(stacks: int) -> Profile:
@@ -120,7 +118,9 @@ def _lay_out(table: StackTable, counts: dict[int, int]) -> FlameLayout:
     return layout(LazyTree({"": counts}, table), 200)
 
 
-def _with_data(data: Callable[[], Data], action: Callable[[Data], object]) -> Callable[[], Timer]:
+def _with_data[Data](
+    data: Callable[[], Data], action: Callable[[Data], object]
+) -> Callable[[], Timer]:
     """Return a ``prepare`` function that creates the data once and times only ``action``."""
 
     def prepare() -> Timer:

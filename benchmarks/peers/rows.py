@@ -37,7 +37,7 @@ def compare(
         "kvtop": cell(ours),
         "peer": peer,
         "the_peer's": cell(theirs),
-        "kvtop_/_peer": ", ".join(map(_ratio_text, ours, theirs)),
+        "kvtop_/_peer": ", ".join(map(_ratio_text, ours, theirs, strict=False)),
     }
 
 

@@ -30,9 +30,7 @@ from collections.abc import Callable, Container, Iterator, Sequence
 from itertools import pairwise, takewhile
 from math import ceil, floor, inf
 from statistics import fmean
-from typing import ClassVar, NamedTuple
-
-from typing_extensions import override
+from typing import ClassVar, NamedTuple, override
 
 from kvtop.analysis import time_series
 from kvtop.analysis.functions.trends import self_samples

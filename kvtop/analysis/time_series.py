@@ -19,7 +19,6 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import pairwise
 from math import ceil, inf
 from operator import itemgetter, sub
-from typing import TypeVar
 
 from kvtop.model.events import TASK_CLOCK, MachineActivity, NodeState, ProcessActivity, Role
 from kvtop.model.profile.series import Points, Series
@@ -38,7 +37,6 @@ _SAME_ROUND_SECONDS = 0.2
 """Maximum number of seconds between readings of different processes that belong to the same polling
 round."""
 _MS_PER_SECOND = 1000
-_Activity = TypeVar("_Activity", ProcessActivity, MachineActivity)
 
 
 def sum_points(all_points: Iterable[Points]) -> Points:
@@ -81,7 +79,10 @@ def _expiry_times(points: Points) -> list[float]:
     times = [time for time, _ in points]
     # The spacing is measured to the previous reading. The first reading uses the next one.
     neighbors = (times[1:2] or times) + times[:-1]
-    ages = [_MAX_GROWTH_OF_SPACING * abs(spacing) for spacing in map(sub, times, neighbors)]
+    ages = [
+        _MAX_GROWTH_OF_SPACING * abs(spacing)
+        for spacing in map(sub, times, neighbors, strict=False)
+    ]
     return [
         time + (MAX_AGE_SECONDS if age < MAX_AGE_SECONDS else min(age, MAX_SLOWED_AGE_SECONDS))
         for time, age in zip(times, ages, strict=True)
@@ -271,9 +272,9 @@ def fdatasync_rate(state: RunState, start: float, label: str | None = None) -> P
     return sum_points(all_points)
 
 
-def _since(
-    intervals: Sequence[_Activity], start: float, with_previous: bool = False
-) -> list[_Activity]:
+def _since[Activity: (ProcessActivity, MachineActivity)](
+    intervals: Sequence[Activity], start: float, with_previous: bool = False
+) -> list[Activity]:
     recent = []
     for interval in reversed(intervals):
         if interval.time >= start or with_previous:

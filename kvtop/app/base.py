@@ -7,7 +7,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 from traceback import walk_tb
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar, override
 
 from rich.console import Console
 from rich.text import Text
@@ -23,7 +23,6 @@ from textual.driver import Driver
 from textual.drivers.linux_driver import LinuxDriver
 from textual.theme import ThemeProvider
 from textual.worker import WorkerFailed
-from typing_extensions import override
 
 from kvtop.app.screens.base import Command, ProfileScreen
 from kvtop.app.terminal_driver import TerminalDriver
@@ -34,10 +33,8 @@ from kvtop.widgets.toolkit.errors import SurvivesErrors, report_survived
 from kvtop.widgets.toolkit.pane import ERROR_SECONDS, HasKeys, LineWidget
 from kvtop.widgets.toolkit.theme import DARK, LIGHT
 
-Result = TypeVar("Result")
 
-
-class BaseApp(App[Result]):
+class BaseApp[Result](App[Result]):
     """An application that raises its errors to the caller instead of printing a traceback."""
 
     BINDINGS: ClassVar[list[BindingType]] = [

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import gc
 import time
-from typing import ClassVar
-
-from typing_extensions import override
+from typing import ClassVar, override
 
 from kvtop.app.app import KvtopApp
 from kvtop.model.events.trace import TraceView

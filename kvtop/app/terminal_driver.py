@@ -14,12 +14,11 @@ import termios
 from codecs import getincrementaldecoder
 from contextlib import suppress
 from select import select
-from typing import Any
+from typing import Any, override
 
 from textual import constants, events
 from textual._xterm_parser import XTermParser
 from textual.drivers.linux_driver import LinuxDriver
-from typing_extensions import override
 
 from kvtop.linux.terminal import is_background_job, is_behind_foreground_sudo, is_in_foreground
 from kvtop.util.ascii_fallback import terminal_encoding

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import platform
 from pathlib import Path
-from typing import ClassVar
+from typing import ClassVar, override
 
 from textual import work
-from typing_extensions import override
 
 from kvtop.analysis.functions.details import function_in, self_stacks
 from kvtop.app.base import ScreenApp

@@ -249,7 +249,7 @@ class Command:
         gateway.context_of(self.pid)
 
     def _spawn_launcher(self, child_fds: tuple[int, ...]) -> subprocess.Popen[bytes]:
-        launcher = [sys.executable, "-I", "-S", "-Xutf8", "-c", _LAUNCHER, *map(str, child_fds)]
+        launcher = [sys.executable, "-I", "-S", "-c", _LAUNCHER, *map(str, child_fds)]
         stdout = stderr = self._writer if self._writer >= 0 else None
         if stdout is None and self._stdout_to_stderr:
             stdout = _STDERR

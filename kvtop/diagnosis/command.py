@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Sequence
-
-from typing_extensions import override
+from typing import override
 
 from kvtop.analysis.command.account import account_for_run
 from kvtop.analysis.command.time_breakdown import RunAccount

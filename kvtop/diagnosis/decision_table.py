@@ -22,13 +22,12 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from functools import cached_property
 from math import inf
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 
 from msgspec import Struct, field
 
 from kvtop.diagnosis.model import Check, Kind, RowResult
 
-Facts = TypeVar("Facts")
 Measurement = Callable[[Any], object]
 """A `cached_property` whose value a rule tests. It is typed as a function, because that is how mypy
 sees it.
@@ -120,7 +119,7 @@ def nothing(facts: object) -> str:
     return ""
 
 
-class Row(Struct, Generic[Facts], frozen=True):
+class Row[Facts](Struct, frozen=True):
     """One rule: its conditions, and the texts that a finding gets if all of them hold."""
 
     id: str
@@ -152,7 +151,7 @@ class RuleLog(Struct):
 
     results: list[RowResult] = field(default_factory=list)
 
-    def applies(self, row: Row[Facts], facts: Facts, subject: str = "") -> bool:
+    def applies[Facts](self, row: Row[Facts], facts: Facts, subject: str = "") -> bool:
         """Return whether all of a rule's conditions hold, and record the checks.
 
         Checking stops at the first failure. ``subject`` is the function, route or process that
@@ -166,7 +165,7 @@ class RuleLog(Struct):
         self.results.append(RowResult(row.id, subject, tuple(checks)))
         return self.results[-1].applies
 
-    def first(
+    def first[Facts](
         self, rows: Iterable[Row[Facts]], facts: Facts, subject: str = ""
     ) -> Row[Facts] | None:
         """Return the first rule in ``rows`` whose conditions all hold, or None."""

@@ -15,9 +15,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import cache, partial
 from math import ceil, inf
+from typing import override
 
 from msgspec.structs import replace
-from typing_extensions import override
 
 from kvtop.analysis.command.time_breakdown import RunAccount
 from kvtop.analysis.requests.measured import slowest_requests

@@ -11,7 +11,6 @@ Names in the texts come from the untrusted target, so all texts are sanitized he
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -80,10 +79,7 @@ class Measured:
         return rule_text
 
 
-Facts = TypeVar("Facts", bound=Measured)
-
-
-class Rule(Row[Facts], frozen=True):
+class Rule[Facts: Measured](Row[Facts], frozen=True):
     """A rule that produces its own finding whenever its conditions hold. ``kind`` must be set."""
 
     severity: Severity | Callable[[Facts], Severity] = Severity.WARNING
@@ -106,7 +102,9 @@ class Rule(Row[Facts], frozen=True):
         return replace(finding, route=facts.route, node_problems=facts.node_problems)
 
 
-def check_rules(rules: Iterable[Rule[Facts]], facts: Facts, rule_log: RuleLog) -> list[Finding]:
+def check_rules[Facts: Measured](
+    rules: Iterable[Rule[Facts]], facts: Facts, rule_log: RuleLog
+) -> list[Finding]:
     """Return a finding for each matching rule. If rules share an ID, the first match wins."""
     findings_by_id: dict[str, Finding] = {}
     for rule in rules:

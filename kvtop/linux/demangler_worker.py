@@ -81,7 +81,7 @@ def _cxx_runtime() -> ctypes.CDLL | None:
         try:
             library = ctypes.CDLL(name)
             library.__cxa_demangle.restype = ctypes.c_void_p
-        except (OSError, AttributeError):
+        except OSError, AttributeError:
             continue
         library.__cxa_demangle.argtypes = [ctypes.c_char_p] + [ctypes.c_void_p] * 3
         return library

@@ -61,7 +61,7 @@ def invoking_user() -> User | None:
         return None
     try:
         user = User(int(os.environ["SUDO_UID"]), int(os.environ["SUDO_GID"]))
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return None
     if not 0 < user.uid <= _MAX_UID:
         return None

@@ -66,7 +66,7 @@ class PageMap(FileIO):
         first, last = start // _PAGE_BYTES, (end - 1) // _PAGE_BYTES
         try:
             data = os.pread(self.fileno(), (last + 1 - first) * _ENTRY_BYTES, first * _ENTRY_BYTES)
-        except (OSError, OverflowError):
+        except OSError, OverflowError:
             return []
         pages = data[_ENTRY_BYTES - 1 :: _ENTRY_BYTES].translate(_IS_PRESENT)
         base = first * _PAGE_BYTES

@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 from queue import SimpleQueue
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from kvtop.util.token_bucket import TokenBucket
 
@@ -32,31 +32,28 @@ it."""
 _MAX_WAIT_SECONDS = 1.0
 """How long a caller waits for a /proc scan that is starved of CPU or blocked in the kernel."""
 
-_Subject = TypeVar("_Subject")
-_Result = TypeVar("_Result")
 
-
-class Finished(NamedTuple, Generic[_Subject, _Result]):
+class Finished[Subject, Result](NamedTuple):
     """The input, result and CPU time of a completed /proc scan."""
 
-    subject: _Subject
-    result: _Result
+    subject: Subject
+    result: Result
     cpu_seconds: float
 
 
-class Scan(Generic[_Subject, _Result]):
+class Scan[Subject, Result]:
     """Runs the function ``search``, which reads /proc, in a background thread when polled.
 
     Each function has its own thread, so a scan queues only behind scans with the same function.
     ``search`` must not use data that the event loop modifies.
     """
 
-    def __init__(self, search: Callable[[_Subject], _Result]) -> None:
+    def __init__(self, search: Callable[[Subject], Result]) -> None:
         self._search = search
-        self._outcome: Finished[_Subject, _Result] | Exception | None = None
+        self._outcome: Finished[Subject, Result] | Exception | None = None
         self.is_pending = False
 
-    def poll(self, subject: _Subject) -> Finished[_Subject, _Result] | None:
+    def poll(self, subject: Subject) -> Finished[Subject, Result] | None:
         """Start ``search(subject)`` unless a scan is pending. Return the result, if ready.
 
         If the thread is free, this waits until the new scan ends or is throttled, but at most
@@ -74,7 +71,7 @@ class Scan(Generic[_Subject, _Result]):
             raise outcome
         return outcome
 
-    def _run(self, subject: _Subject) -> None:
+    def _run(self, subject: Subject) -> None:
         cpu_before = time.thread_time()
         try:
             result = self._search(subject)

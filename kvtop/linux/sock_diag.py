@@ -21,7 +21,7 @@ from itertools import islice
 from math import inf
 from pathlib import Path
 from threading import Thread
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from kvtop.linux.procfs import live_task, proc_text
 from kvtop.util.connections import DNS_PORT_SUFFIX
@@ -96,7 +96,6 @@ _ALL_STATES_BUT_TIME_WAIT = 0xFFF & ~(1 << _TCP_TIME_WAIT)
 
 _LOOPBACK_INTERFACE = 1  # LOOPBACK_IFINDEX of net/flow.h
 _U32 = struct.Struct("=I")
-_Opened = TypeVar("_Opened")
 
 
 class TooManySocketsError(Exception):
@@ -608,12 +607,12 @@ def new_netlink() -> socket.socket:
     return netlink
 
 
-def open_in_network_of(pid: int, open_sockets: Callable[[], _Opened]) -> _Opened | None:
+def open_in_network_of[Opened](pid: int, open_sockets: Callable[[], Opened]) -> Opened | None:
     """Call ``open_sockets`` in a process's network namespace. Return None if that fails.
 
     A short-lived thread enters the namespace, so kvtop's other threads are unaffected.
     """
-    opened: list[_Opened] = []
+    opened: list[Opened] = []
 
     def enter_and_open() -> None:
         with suppress(OSError):

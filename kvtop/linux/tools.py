@@ -58,7 +58,7 @@ def _version_output(perf: Path | str) -> str:
             stderr=subprocess.STDOUT,
             timeout=_VERSION_TIMEOUT_SECONDS,
         )
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return ""
     return result.stdout.decode(errors="replace")
 

@@ -119,8 +119,10 @@ def _table(table: Table, width: int) -> Iterator[str]:
     styles = [column.style for column in table.columns]
     widths = _column_widths(rows, styles, width)
     for row in rows:
-        for parts in zip_longest(*map(_cell_lines, row, styles, widths), fillvalue=""):
-            yield _GAP.join(filter(None, map(str.ljust, parts, widths)))
+        for parts in zip_longest(
+            *map(_cell_lines, row, styles, widths, strict=False), fillvalue=""
+        ):
+            yield _GAP.join(filter(None, map(str.ljust, parts, widths, strict=False)))
 
 
 def _heading(raw: str) -> str:

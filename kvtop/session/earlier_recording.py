@@ -41,7 +41,7 @@ def replace_old(path: Path, backup: Path) -> Path:
     try:
         _check_is_recording(_old(path))
         rename_file(backup, _old(path).name)
-    except (OSError, RecordingError):
+    except OSError, RecordingError:
         return backup
     return _old(path)
 

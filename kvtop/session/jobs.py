@@ -7,7 +7,7 @@ import logging
 import time
 from collections.abc import Callable, Sequence
 from itertools import chain, repeat
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from kvtop.collectors.perf.events import check_sampling, default_events, split_events
 from kvtop.collectors.perf.stat import with_sampled
@@ -42,10 +42,7 @@ class FollowingCollector(Collector, Protocol):
         """Follow these processes from now on."""
 
 
-CollectorT = TypeVar("CollectorT", bound=FollowingCollector)
-
-
-class OnDemand(Generic[CollectorT]):
+class OnDemand[CollectorT: FollowingCollector]:
     """A slot for one expensive collector, which runs only while its data is wanted."""
 
     def __init__(self, launch: Callable[[Collector], asyncio.Task[None]]) -> None:

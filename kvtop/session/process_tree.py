@@ -5,9 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine
 from importlib import import_module
-from typing import TypeVar
-
-from typing_extensions import override
+from typing import override
 
 from kvtop.collectors.perf.errors import PerfSupport, probe
 from kvtop.collectors.target_watch import TargetWatch
@@ -18,7 +16,6 @@ from kvtop.session.live import LiveSession
 from kvtop.targets.attach import AttachError
 
 _COLLECTORS_MODULE = "kvtop.session.collectors.live"
-_Found = TypeVar("_Found")
 
 
 class ProcessTreeSession(LiveSession):
@@ -28,9 +25,9 @@ class ProcessTreeSession(LiveSession):
         super().__init__(config)
         self._watch: TargetWatch | None = None
 
-    async def _probe_perf_during(
-        self, find: Callable[[], Coroutine[None, None, _Found]]
-    ) -> tuple[PerfSupport, _Found]:
+    async def _probe_perf_during[Found](
+        self, find: Callable[[], Coroutine[None, None, Found]]
+    ) -> tuple[PerfSupport, Found]:
         await check_options(self.config)
         # The imports take about as long as the start of perf and of a command's launcher.
         probing = asyncio.gather(probe(), asyncio.to_thread(import_module, _COLLECTORS_MODULE))

@@ -89,7 +89,7 @@ class CallFrames:
         """Return the unwind rule at an address, or None if it is missing or unsupported."""
         try:
             rule = self._find_rule(memory, address)
-        except (IndexError, ValueError, struct.error):
+        except IndexError, ValueError, struct.error:
             return None
         return rule if rule.cfa_register in (FRAME_POINTER, _STACK_POINTER) else None
 

@@ -18,7 +18,7 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import closing, suppress
 from itertools import islice
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from msgspec import Struct
 
@@ -69,7 +69,6 @@ _MAX_ALIASES = 16
 """Maximum number of aliases to compare for one function. glibc has up to a dozen."""
 
 _OWN_DESCRIPTOR = re.compile(r"/proc/(\d+)(?:/task/\1)?/fd/\d{1,9}")
-_Result = TypeVar("_Result")
 SYSTEM_DEBUG_FILES = Path("/usr/lib/debug/.build-id")
 
 
@@ -308,7 +307,9 @@ def open_debug_info(pid: int, path: str) -> int:
     return open_object(pid, path)
 
 
-def read_object(pid: int, path: str, read: Callable[[ElfFile], _Result | None]) -> _Result | None:
+def read_object[Result](
+    pid: int, path: str, read: Callable[[ElfFile], Result | None]
+) -> Result | None:
     """Call ``read`` on an object that a process maps. Return None if it cannot be read."""
     with suppress(OSError, ElfError), closing(ElfFile(open_object(pid, path))) as elf:
         return read(elf)

@@ -134,7 +134,7 @@ class MappedScripts:
             if source_map is not None and len(self._readers) < _MAX_SCRIPTS:
                 self._readers[script] = reader
             return source_map
-        except (OSError, ValueError, SourceMapError):
+        except OSError, ValueError, SourceMapError:
             return None
         finally:
             self._loading_budget.charge(time.monotonic() - started_at, started_at)

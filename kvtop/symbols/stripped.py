@@ -187,5 +187,5 @@ def mini_debug_table(elf: ElfFile) -> SymbolTable | None:
             return symbol_table(Path(f"/proc/self/fd/{descriptor}"))
         finally:
             os.close(descriptor)
-    except (OSError, EOFError, lzma.LZMAError, ElfError):
+    except OSError, EOFError, lzma.LZMAError, ElfError:
         return None

@@ -323,7 +323,7 @@ def _local_addresses(host: str) -> set[IPv4Address | IPv6Address]:
     shown = safe_text(host, _MAX_WORD_LENGTH)
     try:
         results = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         raise AttachError(f"there is no host {shown}; for this machine, use :PORT") from None
     addresses = set()
     for family, kind, _, _, address in results:

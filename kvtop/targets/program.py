@@ -47,5 +47,5 @@ def _dynamic_names(program: Path) -> bytes:
         with closing(ElfFile(program)) as elf:
             section = elf.section(".dynstr")
             return b"" if section is None else elf.read(section)
-    except (OSError, ElfError):
+    except OSError, ElfError:
         return b""

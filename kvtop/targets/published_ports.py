@@ -76,5 +76,5 @@ def _list_ports(engine: str) -> str:
             timeout=_SECONDS_TO_ANSWER,
             preexec_fn=partial(die_with_parent, os.getpid()),
         )
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return ""

@@ -135,7 +135,7 @@ def load_json(data: bytes, max_values: int = MAX_JSON_VALUES) -> Any:
     try:
         try:
             return msgspec.json.decode(data)
-        except (msgspec.DecodeError, ValueError):
+        except msgspec.DecodeError, ValueError:
             return json.loads(data)  # It is slower, but accepts NaN and lone surrogates.
     except RecursionError:
         raise ValueError("the JSON is nested too deeply") from None
@@ -145,7 +145,7 @@ def to_counter(value: Any, maximum: int = MAX_COUNTER) -> int:
     """Convert a number or its decimal text to an int from 0 to ``maximum``. Raises ValueError."""
     try:
         number = int(value)
-    except (TypeError, OverflowError):
+    except TypeError, OverflowError:
         raise ValueError("the value is not a finite number") from None
     if not 0 <= number <= maximum:
         raise ValueError("the number is out of range")

@@ -7,20 +7,17 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import Any, TypeVar
-
-_Key = TypeVar("_Key")
-_Value = TypeVar("_Value")
+from typing import Any
 
 
-class BoundedDict(OrderedDict[_Key, _Value]):
+class BoundedDict[Key, Value](OrderedDict[Key, Value]):
     """A dict that evicts its oldest entry when it exceeds ``max_size``. Reads do not reorder it."""
 
     def __init__(self, max_size: int) -> None:
         super().__init__()
         self._max_size = max_size
 
-    def __setitem__(self, key: _Key, value: _Value) -> None:
+    def __setitem__(self, key: Key, value: Value) -> None:
         super().__setitem__(key, value)
         if len(self) > self._max_size:
             self.popitem(last=False)
@@ -29,7 +26,7 @@ class BoundedDict(OrderedDict[_Key, _Value]):
         """Support pickle and copy, which would call the constructor without ``max_size``."""
         return type(self), (self._max_size,), None, None, iter(self.items())
 
-    def use(self, key: _Key, create: Callable[[], _Value]) -> _Value:
+    def use(self, key: Key, create: Callable[[], Value]) -> Value:
         """Return a key's value, creating it if necessary, and mark it as most recently used."""
         if key in self:
             self.move_to_end(key)

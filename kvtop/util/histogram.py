@@ -60,7 +60,7 @@ class Histogram:
         totals = [
             round(total * factor) for total in accumulate(map(self.buckets.__getitem__, buckets))
         ]
-        counts = map(sub, totals, [0, *totals])
+        counts = map(sub, totals, [0, *totals], strict=False)
         return Histogram.from_buckets(
             zip(buckets, counts, strict=False), self.maximum, self.minimum
         )

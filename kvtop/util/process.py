@@ -38,42 +38,7 @@ def module_command(module: str) -> list[str]:
     Plain ``python -m`` puts the current directory first on ``sys.path``, so a stray ``asyncio.py``
     there would run with our privileges. ``-P`` leaves that directory out.
     """
-    if "utf8" in sys._xoptions:  # See `restart_in_utf8_mode`.
-        return _command_in_utf8_mode(module)
     return [sys.executable, "-P", "-m", module]
-
-
-def _command_in_utf8_mode(module: str, *options: str) -> list[str]:
-    # Before 3.13, Python decodes the path of an editable installation with the locale's encoding.
-    # In UTF-8 mode, it then misses a directory whose name is not ASCII.
-    location = os.fsencode(Path(__file__).parents[2]).decode(errors="surrogateescape")
-    code = (
-        f"import runpy, sys; p = {location!a}; p in sys.path or sys.path.insert(0, p); "
-        "del sys.argv[:2]; runpy.run_module(sys.argv[0], run_name='__main__', alter_sys=True)"
-    )
-    # Other processes recognize kvtop and the store's nodes by "-m MODULE".
-    return [sys.executable, "-P", "-Xutf8", *options, "-c", code, "-m", module]
-
-
-def restart_in_utf8_mode(program: str) -> None:
-    """Replace this process with one that decodes paths as UTF-8, unless it does so already.
-
-    perf prints a function's name, which is in UTF-8, and its path on one line. In UTF-8 mode,
-    `os.fsdecode` reads both without loss, and a recording is the same in every locale.
-
-    This uses ``-X utf8`` instead of PYTHONUTF8, because a profiled command would inherit the
-    variable. The new process calls this function too. It detects the restart by the option
-    ``-X program``, and sets its process name to ``program``.
-    """
-    if "program" in sys._xoptions:
-        with suppress(OSError):
-            Path("/proc/self/comm").write_text(program)
-    elif sys.getfilesystemencoding() != "utf-8":
-        # sys.argv was decoded by the C library, whose tables differ from those of Python's codecs.
-        words = Path("/proc/self/cmdline").read_bytes().split(b"\0")[:-1]
-        arguments = words[len(words) - len(sys.argv) + 1 :]
-        command = _command_in_utf8_mode("kvtop", f"-Xprogram={program}")
-        os.execv(command[0], [*map(os.fsencode, command), *arguments])
 
 
 def isolated_python_command(module: str, *packages: str) -> list[str]:
@@ -86,7 +51,7 @@ def isolated_python_command(module: str, *packages: str) -> list[str]:
     locations = [str(Path(spec.origin).parents[1]) for spec in specs if spec.origin]
     code = f"import os, sys; sys.path += {locations!r}; from {module} import main; main()"
     code += "; sys.stdout.flush(); os._exit(0)"  # Skip the teardown, which kvtop would wait for.
-    return [sys.executable, "-I", "-S", "-Xutf8", "-c", code]
+    return [sys.executable, "-I", "-S", "-c", code]
 
 
 def isolated_python_environment() -> dict[str, str]:
@@ -129,7 +94,7 @@ def raise_open_file_limit(wanted: int) -> int:
         return wanted
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
-    except (OSError, ValueError):  # A sandbox forbids it.
+    except OSError, ValueError:  # A sandbox forbids it.
         return soft
     return wanted
 

@@ -98,7 +98,7 @@ def explain_shortage(error: BaseException | None) -> str:
         return f"{_NO_THREADS} If ulimit -v or ulimit -d is set, raise that too."
     if isinstance(error, ImportError) and "failed to map segment" in str(error):
         return _no_memory()
-    # Python 3.11 raises this if it cannot allocate a frame.
+    # C code that fails to allocate does not always set MemoryError.
     if isinstance(error, SystemError) and memory_ulimits():
         return _no_memory()
     return ""

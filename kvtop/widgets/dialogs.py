@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, override
 
 from rich.console import Group
 from rich.text import Text
@@ -15,7 +15,6 @@ from textual.containers import Horizontal, Vertical, VerticalScroll
 from textual.content import Content
 from textual.screen import ModalScreen, Screen
 from textual.widgets import Button, Input, Label, Static
-from typing_extensions import override
 
 from kvtop.util.sanitize import safe_text
 from kvtop.util.user_regex import Pattern, PatternError, UserPattern, smart_case_pattern

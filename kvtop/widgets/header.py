@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from typing import override
+
 from msgspec import Struct
 from msgspec.structs import replace
 from textual.strip import Strip
-from typing_extensions import override
 
 from kvtop.analysis.cluster.health import ClusterCondition, assess_cluster
 from kvtop.diagnosis.model import Diagnosis, Kind, LoadVerdict, Severity

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Protocol, TypeVar, runtime_checkable
+from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -19,8 +19,6 @@ if TYPE_CHECKING:
     from kvtop.session.base import Session
     from kvtop.widgets.flamegraph.baseline import Baseline
     from kvtop.workload.supervisor.protocol import Fault
-
-Opened = TypeVar("Opened", bound="Screen[None]")
 
 
 class Viewer(Protocol):
@@ -80,7 +78,7 @@ class RunViewer(Viewer, Protocol):
     def open_screen(self, screen: Screen[None]) -> None:
         """Open a screen, or return to the one of its class that is already open."""
 
-    def open_kept(self, kind: Callable[[RunViewer], Opened]) -> Opened:
+    def open_kept[Opened: Screen[None]](self, kind: Callable[[RunViewer], Opened]) -> Opened:
         """Open a screen, reusing its cached instance because screens are slow to build."""
 
     def attach(self, service: Service) -> None:

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, override
 
 from msgspec import Struct
 from textual import events
 from textual.app import App
 from textual.strip import Strip
 from textual.widget import Widget
-from typing_extensions import override
 
 from kvtop.widgets.keys import Key
 from kvtop.widgets.toolkit.line import Piece, width_of

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import textwrap
 from collections.abc import Sequence
+from typing import override
 
 from textual.strip import Strip
-from typing_extensions import override
 
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.interfaces import RunViewer

@@ -5,9 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from functools import partial
 from itertools import chain
-from typing import ClassVar
-
-from typing_extensions import override
+from typing import ClassVar, override
 
 from kvtop.model.events import FROZEN, ProcessUsage
 from kvtop.util.formatting import integer_text, plural, size_text

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import ClassVar
+from typing import ClassVar, override
 
 from textual.strip import Strip
-from typing_extensions import override
 
 from kvtop.analysis.services import activity_between
 from kvtop.model.events import MachineActivity, ServiceActivity

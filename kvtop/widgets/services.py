@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from functools import partial
-from typing import ClassVar
+from typing import ClassVar, override
 
 from msgspec.structs import replace
 from textual.geometry import Region
 from textual.strip import Strip
-from typing_extensions import override
 
 from kvtop.analysis import services
 from kvtop.analysis.functions.app_frames import AppFunction

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from typing import ClassVar
+from typing import ClassVar, override
 
 from rich.style import Style
 from textual import events, work
 from textual.geometry import Size
 from textual.strip import Strip
-from typing_extensions import override
 
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.listing import Instruction, Listing, SourceFile

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from textwrap import dedent
+from typing import override
 
 from textual.strip import Strip
-from typing_extensions import override
 
 from kvtop.analysis.functions.details import Caller, FunctionWeights, callees_of, function_in
 from kvtop.analysis.profiles import Measure

@@ -291,7 +291,6 @@ class Failing(list[str]):
 
 
 def test_a_permission_error_is_not_reported_as_a_crash(capsys: pytest.CaptureFixture[str]) -> None:
-    """Python 3.11 raises this from Path.exists()."""
     assert main(Failing(PermissionError(errno.EACCES, "Permission denied", "/root/\x1b"))) == 2
     assert capsys.readouterr().err == "kvtop: cannot use /root/\\x1b: Permission denied.\n"
 

@@ -8,7 +8,7 @@ import sys
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import psutil
 
@@ -17,7 +17,6 @@ from kvtop.model.profile.stacks import StackTable
 from kvtop.util.async_tasks import cancel
 from tests.environment import KERNEL_SAMPLES, tool
 
-T = TypeVar("T")
 FIXTURES = Path(__file__).parent.parent / "fixtures"
 SPIN = (sys.executable, "-c", "while True: pass")
 KVTOP = (sys.executable, "-m", "kvtop")
@@ -89,7 +88,7 @@ def compiled(directory: Path, source: str, *flags: str, name: str | None = None)
     return program
 
 
-async def until(condition: Callable[[], T], seconds: float = 60) -> T:
+async def until[T](condition: Callable[[], T], seconds: float = 60) -> T:
     """Poll ``condition`` until it returns a true value, and return that. Raises TimeoutError.
 
     The default timeout is generous, because the machine may be busy.
@@ -111,7 +110,7 @@ async def collect(collector: Collector, done: Callable[[list[Event]], bool]) -> 
     return events
 
 
-def of_kind(events: Iterable[object], kind: type[T]) -> list[T]:
+def of_kind[T](events: Iterable[object], kind: type[T]) -> list[T]:
     """Return the events of one type."""
     return [event for event in events if isinstance(event, kind)]
 

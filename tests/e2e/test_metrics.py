@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from http.client import HTTPConnection
 from pathlib import Path
-from typing import TypeVar
 from urllib.parse import quote
 
 import pytest
@@ -25,7 +24,6 @@ from tests.fleet.prometheus.helpers import Scrape, needs_promtool, promtool
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(300), needs_perf]
 needs_prometheus = needs_tool("prometheus")
-T = TypeVar("T")
 WAIT_SECONDS = 90
 THREAD_SECONDS = "kvtop_thread_seconds_total"
 
@@ -50,7 +48,7 @@ def get(port: int, path: str) -> str:
     return ""
 
 
-def wait_for(read: Callable[[], T], condition: Callable[[T], object] = bool) -> T:
+def wait_for[T](read: Callable[[], T], condition: Callable[[T], object] = bool) -> T:
     deadline = time.monotonic() + WAIT_SECONDS
     while not condition(result := read()):
         assert time.monotonic() < deadline, result

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from tempfile import TemporaryDirectory
-from typing import TypeVar
 
 import pytest
 from textual.pilot import Pilot
@@ -21,7 +20,6 @@ from tests.factories.session import config
 
 pytestmark = [pytest.mark.live, pytest.mark.alone]
 
-_Found = TypeVar("_Found")
 PATIENCE_SECONDS = 90
 STEADY_SECONDS = 3 * SETTLE_SECONDS
 
@@ -31,7 +29,7 @@ class Demo:
         self._run = app.shown
         self._pilot = pilot
 
-    async def until(self, find: Callable[[], _Found | None]) -> _Found:
+    async def until[Found](self, find: Callable[[], Found | None]) -> Found:
         async with asyncio.timeout(PATIENCE_SECONDS):
             while (found := find()) is None:
                 await self._pilot.pause(0.25)

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, override
 
 from msgspec import Struct
 from msgspec.structs import replace
-from typing_extensions import override
 
 from kvtop.analysis.changes import ChangeTracker
 from kvtop.diagnosis.kinds import new_diagnosis_updater

@@ -9,7 +9,6 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 
@@ -20,11 +19,9 @@ from kvtop.session.live import LiveSession
 from tests.factories.session import config
 from tests.programs import write_python_program
 
-AnySession = TypeVar("AnySession", bound=Session)
-
 
 @asynccontextmanager
-async def started(session: AnySession) -> AsyncIterator[AnySession]:
+async def started[AnySession: Session](session: AnySession) -> AsyncIterator[AnySession]:
     """Start a session, and stop it when the block ends."""
     try:
         await session.start()

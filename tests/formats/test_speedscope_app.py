@@ -6,6 +6,7 @@ The application comes from its npm package. If that cannot be fetched, the test 
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -35,13 +36,10 @@ def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
     pack = ["npm", "--fetch-retries=0", "pack", "--silent", "--ignore-scripts", PACKAGE]
     try:
         subprocess.run(pack, cwd=directory, check=True, capture_output=True, timeout=60)
-    except (subprocess.CalledProcessError, subprocess.TimeoutExpired):
+    except subprocess.CalledProcessError, subprocess.TimeoutExpired:
         pytest.skip("npm cannot fetch speedscope here")
     (archive,) = directory.glob("*.tgz")
-    # tarfile cannot extract safely before Python 3.11.4.
-    subprocess.run(
-        ["tar", "--extract", "--no-same-owner", "--file", archive], cwd=directory, check=True
-    )
+    shutil.unpack_archive(archive, directory)
     return directory / "package" / "dist" / "release"
 
 

@@ -8,7 +8,6 @@ import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 
@@ -26,7 +25,6 @@ from tests.collectors.helpers import collect, of_kind, processes
 from tests.environment import MOUNTS, NOBODY, TRACEPOINTS, needs, needs_perf
 from tests.machine import on_machine
 
-T = TypeVar("T")
 CALLS_GETPPID = "import os, time\nwhile True: os.getppid(); time.sleep(0.01)"
 
 pytestmark = [pytest.mark.live, needs(MOUNTS), needs(TRACEPOINTS)]
@@ -40,7 +38,7 @@ def hiding_tracefs(tmp_path: Path) -> dict[str, Path]:
     return {path: empty for path in mount_points if Path(path).is_dir()}
 
 
-def without_tracefs(tmp_path: Path, function: Callable[[], T]) -> T:
+def without_tracefs[T](tmp_path: Path, function: Callable[[], T]) -> T:
     """Call a function in a mount namespace without tracefs, and check that it leaks no mount."""
 
     def call() -> tuple[T, bool]:

@@ -138,7 +138,7 @@ class Disk:
         try:
             with self.files:
                 recovered = persister.recover()
-        except (Killed, OSError):
+        except Killed, OSError:
             persister.stop()
             return None
         persister._report = self._reports.append

@@ -22,13 +22,13 @@ FORKED, KERNEL_THREAD = 0x40, 0x200040
 ANNA, BO = "54321 " * 4, "54322 " * 4
 CRON = "/system.slice/cron.service"
 SERVER = """\
-import os, socket, sys
+import ctypes, os, socket, sys
 listener = socket.create_server(("127.0.0.1", 0))
 if os.fork():
     print(listener.getsockname()[1], flush=True)
     os.wait()
 else:
-    parent = os.pidfd_open(os.getppid())
+    parent = ctypes.CDLL(None).syscall(434, os.getppid(), 0)  # pidfd_open, which os may lack
     __import__("select").select([parent], [], [], 60)
 """
 

@@ -7,7 +7,6 @@ import contextlib
 import sys
 from collections.abc import Callable
 from functools import cached_property
-from typing import TypeVar
 
 from kvtop.linux.procfs import process_exists
 from kvtop.util.http_client import HttpError
@@ -27,7 +26,6 @@ from kvtop.workload.supervisor.protocol import (
 from tests.collectors.helpers import of_kind, until
 from tests.workload.fetch_status import fetch_status
 
-E = TypeVar("E", bound=Event)
 PATIENCE = 40.0
 """The timeout in seconds for anything that must eventually happen. It is long because CI hosts are
 busy."""
@@ -73,7 +71,7 @@ class SupervisedCluster:
         assert self.process.stdin is not None
         self.process.stdin.write(to_json(command).encode() + b"\n")
 
-    async def wait_for(
+    async def wait_for[E: Event](
         self, kind: type[E], accept: Callable[[E], bool] = lambda event: True, since: int = 0
     ) -> E:
         """Wait for the first matching event at or after position ``since``, and return it."""
@@ -83,7 +81,7 @@ class SupervisedCluster:
 
         return await until(first_match, PATIENCE)
 
-    def all(self, kind: type[E]) -> list[E]:
+    def all[E: Event](self, kind: type[E]) -> list[E]:
         return of_kind(self.events, kind)
 
     @property

@@ -8,20 +8,16 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 from kvtop.model.profile.frames import Frame
 from kvtop.model.state.run_state import RunState
-
-Value = TypeVar("Value")
-Source = TypeVar("Source")
 
 MAX_STACKS = 50_000
 """Number of cached stacks above which the cache is cleared. Even a program whose stacks rarely
 repeat takes minutes to reach it."""
 
 
-class StackCache(Generic[Value, Source]):
+class StackCache[Value, Source]:
     """Caches one computed value per stack ID.
 
     A value may depend on source code, which arrives function by function while a large program

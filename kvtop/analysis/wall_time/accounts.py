@@ -23,7 +23,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from functools import lru_cache
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from msgspec import Struct, field
 
@@ -68,7 +68,6 @@ _STALLING_STATES = frozenset(
 kernel."""
 _ROUNDING_ERROR = 1e-10
 
-Key = TypeVar("Key")
 _Cause = tuple[KernelState, WaitObject | None, int]
 """A tuple of (kernel state, awaited object, waker's TID)."""
 
@@ -153,7 +152,7 @@ class SpanAccount(Struct, eq=False):
     """
 
 
-def divide(seconds: float, weights: Mapping[Key, float]) -> Iterator[tuple[Key, float]]:
+def divide[Key](seconds: float, weights: Mapping[Key, float]) -> Iterator[tuple[Key, float]]:
     """Split ``seconds`` in proportion to ``weights``, and yield (key, seconds) pairs."""
     total = sum(weights.values())
     return ((key, seconds * weight / total) for key, weight in weights.items() if weight > 0)
@@ -383,7 +382,7 @@ def _untraced_entries(measured: MeasuredTime, sampled: WaitSamples) -> dict[Acco
     return {entry: seconds for entry, seconds in entries.items() if seconds > _ROUNDING_ERROR}
 
 
-def _add_weights(
+def _add_weights[Key](
     total: dict[Key, float], weights: Mapping[Key, float], factor: float = 1.0
 ) -> None:
     for key, weight in weights.items():

@@ -6,13 +6,12 @@ import re
 import shlex
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
-from typing import Any, ClassVar, cast
+from typing import Any, ClassVar, cast, override
 
 from msgspec.structs import replace
 from textual import events
 from textual.app import ComposeResult
 from textual.screen import Screen
-from typing_extensions import override
 
 from kvtop.model.profile.code_origin import MAX_NAME_LENGTH
 from kvtop.model.profile.labels import shorten

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from kvtop.analysis.cluster.node_figures import shows_figures
 from kvtop.app.dashboard_layout import Slot

@@ -9,9 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from enum import StrEnum
 from functools import partial
-from typing import ClassVar
-
-from typing_extensions import override
+from typing import ClassVar, override
 
 from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.analysis.functions.tables import listed_symbols

@@ -8,13 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from functools import partial
-from typing import ClassVar
+from typing import ClassVar, override
 
 from msgspec.structs import replace
 from textual import events
 from textual.app import ComposeResult
 from textual.containers import Container, Horizontal
-from typing_extensions import override
 
 from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.analysis.functions.source_locations import SourceLocator

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
-
-from typing_extensions import override
+from typing import override
 
 from kvtop.app.dashboard_layout import Layout, Slot, machine_layout
 from kvtop.app.screens.dashboard import DashboardPane, DashboardScreen

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
-
-from typing_extensions import override
+from typing import ClassVar, override
 
 from kvtop.app.screens.base import PaneScreen
 from kvtop.widgets.cluster.store_metrics import NodeDifferencesPane

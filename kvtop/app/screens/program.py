@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-
-from typing_extensions import override
+from typing import override
 
 from kvtop.app.screens.dashboard import DashboardPane, DashboardScreen
 from kvtop.widgets.cluster.nodes import MembersPane

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from typing import ClassVar
+from typing import ClassVar, override
 
 from msgspec.structs import replace
 from textual.app import ComposeResult
-from typing_extensions import override
 
 from kvtop.analysis.requests.table import RouteTable
 from kvtop.app.screens.base import PaneScreen, ProfileScreen

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import ClassVar, override
 
 from textual.app import ComposeResult
-from typing_extensions import override
 
 from kvtop.app.screens.base import PaneScreen
 from kvtop.app.screens.dashboard import DashboardPane

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from math import ceil
-from typing import ClassVar
+from typing import ClassVar, override
 
 from msgspec import Struct
 from textual import events
 from textual.strip import Strip
-from typing_extensions import override
 
 from kvtop.app.screens.base import PaneScreen
 from kvtop.model.events import LogLine, Marker

@@ -6,10 +6,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import ClassVar
+from typing import ClassVar, override
 
 from msgspec.structs import replace
-from typing_extensions import override
 
 from kvtop.analysis.threads.lock_holders import holders_of_rows
 from kvtop.analysis.threads.run_queue import run_queue_table

@@ -13,7 +13,7 @@ import time
 import types
 from collections.abc import Callable, Coroutine, Generator, Iterator
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from kvtop.util.token_bucket import TokenBucket
 
@@ -26,8 +26,6 @@ member's old log lines or polling frequently during an election.
 _SECONDS_RESERVED_FOR_STATUS = 0.1
 """CPU seconds of budget reserved for status pages. Pings and test reads are more frequent, and
 would otherwise use it all."""
-
-_Result = TypeVar("_Result")
 
 
 class MemberBudget:
@@ -64,13 +62,13 @@ class MemberBudget:
         finally:
             self.charge(time.thread_time() - began)
 
-    def call(self, function: Callable[..., _Result], *arguments: object) -> _Result:
+    def call[Result](self, function: Callable[..., Result], *arguments: object) -> Result:
         """Call a function and charge its CPU time. Pass this method to `asyncio.to_thread`."""
         with self.charging():
             return function(*arguments)
 
     @types.coroutine
-    def run(self, coroutine: Coroutine[Any, Any, _Result]) -> Generator[Any, None, _Result]:
+    def run[Result](self, coroutine: Coroutine[Any, Any, Result]) -> Generator[Any, None, Result]:
         """Await a coroutine and charge its CPU time, excluding other tasks that run in between."""
         interruption: BaseException | None = None
         while True:
@@ -78,7 +76,7 @@ class MemberBudget:
                 with self.charging():
                     future = coroutine.throw(interruption) if interruption else coroutine.send(None)
             except StopIteration as end:
-                result: _Result = end.value
+                result: Result = end.value
                 return result
             try:
                 yield future

@@ -64,7 +64,7 @@ class Certificates(Struct, frozen=True):
         except ssl.SSLError:
             raise CertificateError(f"--cacert {self.ca} has no certificate in PEM format") from None
         context.check_hostname = checks_host_name
-        # Python 3.13 would refuse many of the certificates that etcd itself accepts.
+        # By default, Python would refuse many of the certificates that etcd itself accepts.
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         if self.cert is not None:
             try:

@@ -253,14 +253,14 @@ def _split_unit(figure: str, text: str) -> tuple[str, float]:
 def _metric(text: str) -> Selector | None:
     try:
         return Selector.parse(text)
-    except (ValueError, PatternError):
+    except ValueError, PatternError:
         return None
 
 
 def _json_path(text: str) -> ParsedResult | None:
     try:
         return jmespath.compile(text)
-    except (JMESPathError, RecursionError):
+    except JMESPathError, RecursionError:
         return None
 
 

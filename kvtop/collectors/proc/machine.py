@@ -115,7 +115,7 @@ class MachineMonitor:
         """
         previous_ticks, self._ticks = self._ticks, read_cpu_ticks()
         previous_swap_ins, self._swap_ins = self._swap_ins, self._read_swap_ins()
-        added = CpuTicks(*map(sub, self._ticks, previous_ticks))
+        added = CpuTicks(*map(sub, self._ticks, previous_ticks, strict=False))
         if added.total <= 0:
             return None
         cpus = os.cpu_count() or 1

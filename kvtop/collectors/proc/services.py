@@ -7,7 +7,6 @@ import re
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterator, Mapping
 from math import inf
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -41,8 +40,6 @@ _MIN_BYTES_FOR_SHARING = 2 << 20
 """A process with less private memory than this is not checked for pages that it shares."""
 _MAX_REMEMBERED_CHILDREN = 50_000
 _UNWRITTEN_KIB = re.compile(r"^(?:Dirty|Writeback):\s+(\d+)", re.MULTILINE)
-
-_T = TypeVar("_T")
 
 
 class ServiceMeter:
@@ -271,6 +268,6 @@ def _unwritten_bytes() -> int:
     return 1024 * sum(map(int, _UNWRITTEN_KIB.findall(proc_text("meminfo"))))
 
 
-def _drain(queue: deque[_T]) -> Iterator[_T]:
+def _drain[T](queue: deque[T]) -> Iterator[T]:
     for _ in range(len(queue)):
         yield queue.popleft()

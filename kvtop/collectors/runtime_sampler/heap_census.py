@@ -101,5 +101,5 @@ class Censuses:
 
         try:
             return self._watchdog.call(take_steps)
-        except (ReaderError, InconsistentReadError):
+        except ReaderError, InconsistentReadError:
             return False

@@ -165,7 +165,7 @@ def _is_current_memory(pid: int, descriptor: int) -> bool:
         return os.pread(descriptor, _RANDOM_BYTES, address) == expected != b""
     except PermissionError:
         return True  # This process is unprivileged, and Yama lets only ancestors read.
-    except (OSError, OverflowError):
+    except OSError, OverflowError:
         return False
 
 

@@ -9,7 +9,7 @@ from contextlib import suppress
 from itertools import islice
 from math import inf
 from time import monotonic, thread_time
-from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 from kvtop.collectors.runtime_sampler.helper_client import HelperClient
 from kvtop.collectors.runtime_sampler.protocol import WaitRow
@@ -113,10 +113,7 @@ class SampledThread:
         self.probe.close()
 
 
-_Thread = TypeVar("_Thread", bound=SampledThread)
-
-
-class SampledProcess(ABC, Generic[_Thread]):
+class SampledProcess[Thread: SampledThread](ABC):
     """A process whose runtime stacks are sampled. Always `close` it.
 
     Methods that read the runtime may raise ReaderError.
@@ -139,7 +136,7 @@ class SampledProcess(ABC, Generic[_Thread]):
         self.memory = memory
         self._tools = tools
         self._call = tools.watchdog.call
-        self._threads: dict[int, _Thread] = {}
+        self._threads: dict[int, Thread] = {}
         self.sampled_at = monotonic()
         self._lock_owners: LockOwners | None = None
         self._owners_budget = TokenBucket(_MAX_CPU_SHARE_OF_OWNERS, _BURST_CPU_SECONDS_OF_OWNERS)
@@ -223,19 +220,19 @@ class SampledProcess(ABC, Generic[_Thread]):
         """
 
     @abstractmethod
-    def _new_thread(self, tid: int) -> _Thread:
+    def _new_thread(self, tid: int) -> Thread:
         """Open a thread. Raises OSError if it has exited."""
 
     @abstractmethod
-    def _look_at(self, thread: _Thread, counters: bytes, this_round: Round) -> None:
+    def _look_at(self, thread: Thread, counters: bytes, this_round: Round) -> None:
         """Sample a thread that may have run since the last round. Raises OSError."""
 
     @abstractmethod
-    def _reconsider_wait(self, thread: _Thread) -> None:
+    def _reconsider_wait(self, thread: Thread) -> None:
         """Schedule another read of an idle thread's wait, if its cause is uncertain."""
 
     def _sample_threads(
-        self, threads: list[_Thread], this_round: Round, cpu_deadline: float
+        self, threads: list[Thread], this_round: Round, cpu_deadline: float
     ) -> None:
         for thread in threads:
             try:
@@ -260,14 +257,14 @@ class SampledProcess(ABC, Generic[_Thread]):
             except OSError:
                 self._remove(thread)
 
-    def _wait_of(self, thread: _Thread) -> WaitRow | None:
+    def _wait_of(self, thread: Thread) -> WaitRow | None:
         return thread.wait
 
-    def _remove(self, thread: _Thread) -> None:
+    def _remove(self, thread: Thread) -> None:
         self._report_blocked_time(thread)
         self._threads.pop(thread.tid).close()
 
-    def _report_blocked_time(self, thread: _Thread) -> None:
+    def _report_blocked_time(self, thread: Thread) -> None:
         seconds, thread.unreported_seconds = thread.unreported_seconds, 0.0
         if seconds and thread.blocked_in is not None:
             time, wait = thread.last_blocked_at, self._wait_of(thread)
@@ -276,7 +273,7 @@ class SampledProcess(ABC, Generic[_Thread]):
     def _add_sample(
         self,
         time: float,
-        thread: _Thread,
+        thread: Thread,
         seconds: float,
         stack: Stack,
         wait: WaitRow | None,

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import signal
 from collections.abc import Callable
-from typing import ParamSpec, TypeVar
 
 from kvtop.runtimes.interface import InconsistentReadError, UnsupportedRuntimeError
 
@@ -12,9 +11,6 @@ CPU_SECONDS_PER_CHECK = 1.0
 """The watchdog timer's period in CPU seconds. A read is aborted if the timer fires twice during it.
 Real reads take milliseconds, but objects forged by a target can take minutes.
 """
-
-_Arguments = ParamSpec("_Arguments")
-_Result = TypeVar("_Result")
 
 
 class ReaderError(Exception):
@@ -41,12 +37,12 @@ class Watchdog:
         """Stop the timer, whose signal would kill the process while Python exits."""
         signal.setitimer(signal.ITIMER_PROF, 0)
 
-    def call(
+    def call[**Arguments, Result](
         self,
-        function: Callable[_Arguments, _Result],
-        *arguments: _Arguments.args,
-        **keywords: _Arguments.kwargs,
-    ) -> _Result:
+        function: Callable[Arguments, Result],
+        *arguments: Arguments.args,
+        **keywords: Arguments.kwargs,
+    ) -> Result:
         """Call a reader. Raises ReaderError and InconsistentReadError."""
         self._was_checked, self._is_in_call = False, True
         try:

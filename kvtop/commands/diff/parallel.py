@@ -17,7 +17,7 @@ from multiprocessing import get_context
 from multiprocessing.connection import Connection
 from multiprocessing.process import BaseProcess
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from kvtop.collectors.proc.process import memory_headrooms
 from kvtop.config.settings import UsageError
@@ -25,7 +25,6 @@ from kvtop.util import budget
 from kvtop.util.process import die_with_parent, signal_name
 from kvtop.util.sanitize import safe_text
 
-T = TypeVar("T")
 _MIN_BYTES_FOR_WORKERS = 100_000
 """Smaller recordings together load too quickly for workers to be worth starting."""
 _SHARE_OF_FREE_MEMORY = 0.5
@@ -48,9 +47,9 @@ def count_workers(paths: Sequence[str]) -> int:
     return max(1, int(min(len(paths), len(os.sched_getaffinity(0)), fitting)))
 
 
-def load_in_workers(
+def load_in_workers[T](
     load: Callable[[str], T], paths: Sequence[str], workers: int
-) -> Generator[T, None, None]:
+) -> Generator[T]:
     """Yield ``load(path)`` for each recording, in order, and raise what ``load`` raises.
 
     The workers end when the iterator is exhausted or closed.

@@ -299,7 +299,7 @@ async def _unsupported_hardware_events() -> list[str]:
     events = [f"{name}:u" for name in _HARDWARE_EVENTS]
     try:
         refused, unsupported = await perf_errors.count_once(",".join(events))
-    except (OSError, TimeoutError):
+    except OSError, TimeoutError:
         return events
     return events if refused else unsupported
 
@@ -357,7 +357,7 @@ def _describe_other_tracefs() -> str:
 async def _build_options() -> str:
     try:
         _, stdout, _ = await output_of(["perf", "version", "--build-options"])
-    except (OSError, TimeoutError):
+    except OSError, TimeoutError:
         return ""
     return stdout
 

@@ -46,7 +46,7 @@ class ReaderClient:
             socket.send_fds(self._connection, [b"?"], descriptors)
             self._connection.sendall(json.encode(question) + b"\n")
             return Answer.decode(self._lines.readline(_MAX_ANSWER_BYTES))
-        except (OSError, ValueError, DecodeError):
+        except OSError, ValueError, DecodeError:
             self.close()  # A late answer would be taken for the next one.
             return Answer(problem="kvtop's reader does not answer")
 

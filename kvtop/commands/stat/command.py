@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from math import inf
 from pathlib import Path
-from typing import TextIO, TypeVar
+from typing import TextIO
 
 from kvtop.cli.file_guard import OutputFile, check_outputs
 from kvtop.cli.streams import STDOUT, open_stdout_substitute
@@ -44,7 +44,6 @@ whole machine until Ctrl-C. To see where the time goes, use kvtop --once.
 _SELECTING_OPTIONS = "attach", "attach_name", "cgroup", "container", "unit"
 _MAX_REPEATS = 100_000
 _MAX_TARGET_LENGTH = 200
-_Value = TypeVar("_Value")
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -97,7 +96,7 @@ def run(arguments: Namespace) -> int:
     return status
 
 
-def _parse(flag: str, text: str, parse: Callable[[str], _Value]) -> _Value:
+def _parse[Value](flag: str, text: str, parse: Callable[[str], Value]) -> Value:
     try:
         return parse(text)
     except ValueError as error:

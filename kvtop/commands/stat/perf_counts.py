@@ -48,7 +48,7 @@ class PerfCounter:
                 args, 0, stdin=pipe, stdout=pipe, stderr=pipe, **child_options(args, graceful=True)
             )
         # A directory in PATH that this user cannot search turns ENOENT into EACCES.
-        except (FileNotFoundError, PermissionError):
+        except FileNotFoundError, PermissionError:
             raise PerfError(PerfFailure(perf_missing(), FailureKind.NOT_INSTALLED)) from None
         try:
             self._tell("ping")

@@ -102,8 +102,6 @@ def run(arguments: argparse.Namespace) -> int:
     """Connect to the cluster and run the chosen operation."""
     if arguments.verb == "member" and (arguments.node is None) != (arguments.action == "list"):
         raise UsageError("usage: kv member list, or kv member ACTION NODE_ID.")
-    if getattr(arguments, "value", "") == []:  # Python 3.11's argparse drops the value of "-- --".
-        arguments.value = "--"
     if len(_encode(getattr(arguments, "key", ""))) > MAX_KEY_BYTES:
         raise UsageError(f"{SIZE_LIMITS}.")
     try:

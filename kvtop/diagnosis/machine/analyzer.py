@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from math import ceil
-
-from typing_extensions import override
+from typing import override
 
 from kvtop.analysis.services import activity_between
 from kvtop.diagnosis.base_analyzer import SECONDS_FOR_PROBLEMS, Analysis, Analyzer

@@ -229,7 +229,7 @@ def _retention_days(settings: dict[str, str]) -> int:
 def _unix_time(name: str, text: str, now: float, latest: float) -> int:
     try:
         return min(max(0, ceil(_parse_time(text, now, latest))), MAX_UNIX_TIME)
-    except (InvalidValue, ValueError, OverflowError):
+    except InvalidValue, ValueError, OverflowError:
         raise StoreError(
             f"{name}= must be an age such as 2h, a time such as 03:00 or 2026-12-20T03:00, or one "
             "of now, today and yesterday."

@@ -225,7 +225,7 @@ class ClickHouseClient(Struct, frozen=True):
             raise ResultTooLargeError(f"{self.name}: {error}; select less data.") from None
         except (OSError, IncompleteRead) as error:
             raise self._connection_error(error) from None
-        except (HTTPException, ValueError):
+        except HTTPException, ValueError:
             raise self._not_clickhouse() from None
         # Check for an error despite status 200, because a proxy may drop wait_end_of_query. The
         # ``in`` test is much faster than the regex.

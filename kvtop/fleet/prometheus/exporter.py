@@ -11,7 +11,6 @@ import time
 from collections import deque
 from itertools import islice
 from math import inf
-from typing import Generic, TypeVar
 
 from msgspec import Struct, field
 
@@ -31,8 +30,6 @@ _UPDATE_SECONDS = 1.0
 STACK_DELAY_SECONDS = 2.0
 """Seconds to wait before counting thread time. Stacks arrive later than the scheduler's counters,
 and are needed to distinguish idle threads from waiting ones."""
-
-_T = TypeVar("_T")
 
 
 class Counters(Struct):
@@ -75,14 +72,14 @@ class Exporter:
             self.snapshot = MetricsSnapshot()
 
 
-class _Cursor(Generic[_T]):
+class _Cursor[T]:
     """Tracks which events of a bounded deque have been read, so that each is returned once."""
 
-    def __init__(self, events: deque[_T]) -> None:
+    def __init__(self, events: deque[T]) -> None:
         self._events = events
         self._read_count = 0
 
-    def unread(self, added_count: int) -> list[_T]:
+    def unread(self, added_count: int) -> list[T]:
         """Return the unread events, oldest first.
 
         ``added_count`` is the number of events ever added, including those since evicted.

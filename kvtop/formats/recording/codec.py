@@ -152,7 +152,7 @@ class Decoder:
             items = _decode_list(raw)
             if len(items) != len(decoders):
                 raise DecodeError(f"expected {len(decoders)} values, got {len(items)}")
-            return tuple(map(operator.call, decoders, items))
+            return tuple(map(operator.call, decoders, items, strict=False))
 
         return decode_variable_length if arguments[-1] is Ellipsis else decode_fixed_length
 
@@ -171,7 +171,7 @@ class Decoder:
             if not isinstance(raw, dict):
                 packed = _unpack(raw, cls.__name__, stored)
                 if is_positional:  # This is the usual case, and twice as fast.
-                    return cls(*map(operator.call, in_order, packed))
+                    return cls(*map(operator.call, in_order, packed, strict=False))
                 raw = dict(zip(stored, packed, strict=True))
             values = {name: decoders[name](raw[name]) for name in decoders if name in raw}
             for name, check in checks.items():

@@ -11,9 +11,9 @@ from collections import defaultdict
 from collections.abc import Hashable, Iterator, Sequence
 from math import inf
 from pathlib import Path
+from typing import override
 
 from msgspec.structs import replace
-from typing_extensions import override
 
 from kvtop.formats.recording.files import recordings_in
 from kvtop.formats.recording.meta import RecordingError

@@ -150,13 +150,13 @@ def _check_exchanges(kinds: list[_Kind], columns: _Columns) -> None:
     if max(chain(*spans), default=0) > MAX_AGE_SECONDS * 1e6:
         raise DecodeError("an exchange is out of range")
     if (
-        any(map(gt, columns.responded, columns.ended))
-        or any(map(gt, columns.connected, columns.connecting))
+        any(map(gt, columns.responded, columns.ended, strict=False))
+        or any(map(gt, columns.connected, columns.connecting, strict=False))
         or max(columns.messages, default=0) > _MAX_MESSAGES
     ):
         raise DecodeError("an exchange is inconsistent")
     for delays in (columns.stalled, columns.held):
-        if min(delays, default=0) < 0 or any(map(gt, delays, columns.ended)):
+        if min(delays, default=0) < 0 or any(map(gt, delays, columns.ended, strict=False)):
             raise DecodeError("an exchange has stalled for longer than it lasted")
 
 
@@ -170,7 +170,7 @@ def _exchanges(kinds: list[_Kind], columns: _Columns, time: float) -> tuple[Obse
     began = [now - age for age in columns.age]
 
     def after_start(offsets: list[int]) -> list[float]:
-        return [microseconds / 1e6 for microseconds in map(add, began, offsets)]
+        return [microseconds / 1e6 for microseconds in map(add, began, offsets, strict=False)]
 
     def while_connecting(offsets: list[int]) -> list[float | None]:
         rows = zip(began, offsets, columns.connecting, strict=True)

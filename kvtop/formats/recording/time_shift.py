@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -16,10 +16,8 @@ TIMESTAMP_FIELDS = frozenset(
 )
 """The names of the fields of events and their parts that hold a point in time."""
 
-_T = TypeVar("_T")
 
-
-def shifted(value: _T, seconds: float) -> _T:
+def shifted[T](value: T, seconds: float) -> T:
     """Return a copy of an event, or of a part of one, in which every timestamp is later."""
     result: Any = value
     if isinstance(value, Struct):
@@ -28,7 +26,7 @@ def shifted(value: _T, seconds: float) -> _T:
         result = result._replace(**_shifted_fields(value, result._fields, seconds))
     elif isinstance(value, tuple):
         result = tuple(shifted(item, seconds) for item in value)
-    copy: _T = result
+    copy: T = result
     return copy
 
 

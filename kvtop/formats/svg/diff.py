@@ -229,8 +229,12 @@ def _legend(noise: Noise) -> list[tuple[str, str]]:
 
 
 def _sum_of_trees(first: CallTree, second: CallTree) -> CallTree:
-    self_weights = list(map(add, first.self_weight, second.self_weight))
-    return replace(first, self_weight=self_weights, total=list(map(add, first.total, second.total)))
+    self_weights = list(map(add, first.self_weight, second.self_weight, strict=False))
+    return replace(
+        first,
+        self_weight=self_weights,
+        total=list(map(add, first.total, second.total, strict=False)),
+    )
 
 
 def _delta_tooltip(change: Change, unit: str) -> str:

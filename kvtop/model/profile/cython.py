@@ -78,7 +78,7 @@ def _decode_punycode(symbol: str) -> str:
     head, _, tail = symbol.replace(_UNICODE_PREFIX, _PREFIX, 1).rpartition("_")
     try:
         return f"{head}-{tail}".encode().decode("punycode")
-    except (UnicodeError, ValueError, OverflowError):
+    except UnicodeError, ValueError, OverflowError:
         return symbol
 
 

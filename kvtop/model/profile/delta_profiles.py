@@ -3,21 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TypeVar
 
 from kvtop.model.profile.tree import Groups
 
-_Key = TypeVar("_Key")
 
-
-def is_difference(groups: Mapping[_Key, Mapping[int, int]]) -> bool:
+def is_difference[Key](groups: Mapping[Key, Mapping[int, int]]) -> bool:
     """Return whether any stack has a negative weight."""
     return any(weight < 0 for counts in groups.values() for weight in counts.values())
 
 
-def decreases_and_increases(
-    groups: Mapping[_Key, Mapping[int, int]],
-) -> tuple[dict[_Key, dict[int, int]], dict[_Key, dict[int, int]]]:
+def decreases_and_increases[Key](
+    groups: Mapping[Key, Mapping[int, int]],
+) -> tuple[dict[Key, dict[int, int]], dict[Key, dict[int, int]]]:
     """Split a delta profile by sign into two profiles, both with positive weights."""
     decreases, increases = {}, {}
     for key, counts in groups.items():

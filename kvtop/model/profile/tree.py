@@ -22,7 +22,6 @@ from collections.abc import Mapping, Sequence
 from functools import cached_property
 from itertools import accumulate, repeat
 from operator import attrgetter
-from typing import AnyStr
 
 from msgspec import Struct
 
@@ -204,7 +203,7 @@ def _totals(depths: list[int], self_weights: list[int]) -> list[int]:
     return totals
 
 
-def common_prefix_length(left: AnyStr, right: AnyStr) -> int:
+def common_prefix_length[Text: (str, bytes)](left: Text, right: Text) -> int:
     """Return the length of the common prefix of two strings.
 
     The callers compare sorted stacks, which usually differ only near the end. So this does an

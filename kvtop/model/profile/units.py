@@ -10,7 +10,6 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Mapping
 from fractions import Fraction
-from typing import TypeVar
 
 NANOSECONDS_PER_UNIT = {"ns": 1, "us": 1_000, "ms": 1_000_000, "s": 1_000_000_000}
 SAMPLES_UNIT = "samples"
@@ -39,8 +38,6 @@ _MAX_TOTAL_WEIGHT = 1 << 62  # pprof stores weights as int64
 _MAX_ROUNDING_ERROR = 1e-3  # as a share of the total weight
 _MAX_DIVISOR = 10**18
 
-_Key = TypeVar("_Key")
-
 
 def parse_unit(text: str) -> tuple[str, int]:
     """Return a unit's canonical name and the factor to convert to it: ("s", 60) for "minutes".
@@ -59,9 +56,9 @@ def parse_unit(text: str) -> tuple[str, int]:
     return text.strip(), 1
 
 
-def integer_weights(
-    groups: Mapping[_Key, Mapping[int, float]], unit: str
-) -> tuple[dict[_Key, dict[int, int]], str]:
+def integer_weights[Key](
+    groups: Mapping[Key, Mapping[int, float]], unit: str
+) -> tuple[dict[Key, dict[int, int]], str]:
     """Convert stack weights to integers. Return them, and the unit that they are now in.
 
     Stacks whose weight rounds to 0 are dropped. Raises ValueError if the weights are too large.
@@ -99,13 +96,15 @@ def _divisor_for(weights: list[float]) -> int:
     return divisor
 
 
-def apportion(groups: Mapping[_Key, Mapping[int, float]], total: int) -> dict[_Key, dict[int, int]]:
+def apportion[Key](
+    groups: Mapping[Key, Mapping[int, float]], total: int
+) -> dict[Key, dict[int, int]]:
     """Scale positive stack weights to integers that add up to ``total``.
 
     Each rounding error is carried over to the next stack. Stacks that round to 0 are dropped.
     """
     weight_sum = sum(sum(weights.values()) for weights in groups.values()) or 1
-    scaled: dict[_Key, dict[int, int]] = {key: {} for key in groups}
+    scaled: dict[Key, dict[int, int]] = {key: {} for key in groups}
     weight_so_far, given = 0.0, 0
     for key, weights in groups.items():
         for stack, weight in weights.items():

@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from itertools import groupby
 from math import ceil, inf, log2
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from kvtop.model.profile.ring import SampleRing
 from kvtop.model.profile.series import Cumulative, Series
@@ -46,9 +46,6 @@ class _Reading(Protocol):
 
     @property
     def interval(self) -> float: ...
-
-
-_R = TypeVar("_R", bound=_Reading)
 
 
 def whole_run_state(
@@ -112,8 +109,8 @@ def _all_series(state: RunState) -> Iterator[Series | Cumulative]:
     yield from (*cluster.commits.values(), *cluster.fdatasync_p99.values())
 
 
-def _merge(readings: deque[_R], step: float, merge: Callable[[Sequence[_R]], _R]) -> None:
-    groups: list[list[_R]] = []
+def _merge[R: _Reading](readings: deque[R], step: float, merge: Callable[[Sequence[R]], R]) -> None:
+    groups: list[list[R]] = []
     for reading in readings:
         previous_end = groups[-1][-1].time if groups else -inf
         is_adjacent = reading.time - reading.interval - previous_end <= _MAX_GAP_SECONDS

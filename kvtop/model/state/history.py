@@ -13,7 +13,6 @@ from copy import copy
 from functools import partial
 from itertools import groupby, starmap
 from math import inf
-from typing import Generic, TypeVar
 
 from msgspec import Struct, field
 from msgspec.structs import astuple, replace
@@ -71,19 +70,17 @@ _MIN_RELATIVE_COVERAGE = 0.9
 least this fraction of the old result's duration.
 """
 
-_T = TypeVar("_T")
 
-
-class EventList(Generic[_T]):
+class EventList[T]:
     """The most recent events of one type, oldest first."""
 
     def __init__(self, max_length: int) -> None:
-        self.items: deque[_T] = deque(maxlen=max_length)
+        self.items: deque[T] = deque(maxlen=max_length)
         self.added_count = 0
         """The number of events ever added, including dropped ones."""
         self.revision = next_revision()
 
-    def add(self, event: _T) -> None:
+    def add(self, event: T) -> None:
         """Append an event, dropping the oldest if the list is full."""
         self.items.append(event)
         self.added_count += 1

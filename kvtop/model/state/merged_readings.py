@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from statistics import median
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -44,9 +44,6 @@ _PROCESS_AMOUNTS = {
 }
 """The fields that are amounts, for each part of a `ProcessActivity`."""
 _LINK_AMOUNTS = "messages", "sent_bytes", "received_bytes", "connections", "setup_seconds"
-
-_T = TypeVar("_T")
-_Record = TypeVar("_Record", bound=Struct)
 
 
 def weighted_sums(weighted: Sequence[tuple[object, float]], names: Sequence[str]) -> dict[str, Any]:
@@ -150,7 +147,7 @@ def _merge_route(
     )
 
 
-def _summed(records: Sequence[_Record], *names: str) -> _Record:
+def _summed[Record: Struct](records: Sequence[Record], *names: str) -> Record:
     """Return the last record with the totals of the named fields. None counts as not measured."""
     totals = {}
     for name in names:
@@ -159,8 +156,8 @@ def _summed(records: Sequence[_Record], *names: str) -> _Record:
     return replace(records[-1], **totals)
 
 
-def _grouped(items: Iterable[_T], key: Callable[[_T], Hashable]) -> Iterable[list[_T]]:
-    groups = defaultdict[Hashable, list[_T]](list)
+def _grouped[T](items: Iterable[T], key: Callable[[T], Hashable]) -> Iterable[list[T]]:
+    groups = defaultdict[Hashable, list[T]](list)
     for item in items:
         groups[key(item)].append(item)
     return groups.values()

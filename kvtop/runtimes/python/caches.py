@@ -5,7 +5,7 @@ A limit for each cache would not do: the target chooses how many processes and t
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakValueDictionary
 
 MAX_CACHED_BYTES = 32 << 20
@@ -14,11 +14,8 @@ functions."""
 BYTES_PER_ENTRY = 300
 """Estimated size of a cache entry: a dict slot and a small tuple of integers."""
 
-_Key = TypeVar("_Key")
-_Value = TypeVar("_Value")
 
-
-class Cache(dict[_Key, _Value]):
+class Cache[Key, Value](dict[Key, Value]):
     """A dict with a shared memory limit. Callers add each entry's size to `Caches.used_bytes`."""
 
     def __init__(self) -> None:

@@ -240,7 +240,7 @@ class V8Unwinder:
             function = self._location(self._heap.field(pointer, "JSFunction__shared"))
         except struct.error:  # The read was empty, so the address space is gone.
             return self._closures.get(pointer)
-        except (OSError, OverflowError):
+        except OSError, OverflowError:
             return None
         self._closures[pointer] = function
         return function

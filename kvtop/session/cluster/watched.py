@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import time
 from functools import partial
+from typing import override
 
 from msgspec.structs import replace
-from typing_extensions import override
 
 from kvtop.analysis.cluster.node_metrics import is_troubled
 from kvtop.collectors.cluster.collector import ClusterCollector

@@ -14,7 +14,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from functools import cache
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from kvtop.symbols.dwarf.libdw import Attribute, Die, DwarfError, Tag, Unit, read_units
 from kvtop.symbols.dwarf.names import definition_of
@@ -27,7 +27,6 @@ _MAX_BYTES_OF_ONE_LINER = 256
 _BYTES_BETWEEN_PROBES = 4
 """Step between the addresses at which a short function's lines are looked up: about one
 instruction."""
-_Value = TypeVar("_Value")
 
 
 class FunctionAtAddress(NamedTuple):
@@ -42,12 +41,12 @@ class FunctionAtAddress(NamedTuple):
     is_one_liner: bool = False
 
 
-class _AddressIndex(Generic[_Value]):
-    def __init__(self, ranges: Iterable[tuple[range, _Value]]) -> None:
+class _AddressIndex[Value]:
+    def __init__(self, ranges: Iterable[tuple[range, Value]]) -> None:
         self._ranges = sorted(ranges, key=lambda entry: entry[0].start)
         self._starts = [addresses.start for addresses, _ in self._ranges]
 
-    def find(self, address: int) -> _Value | None:
+    def find(self, address: int) -> Value | None:
         index = bisect_right(self._starts, address) - 1
         if index < 0:
             return None

@@ -72,7 +72,7 @@ def library() -> CDLL:
     try:
         dw = CDLL(LIBRARY)
         dw.dwarf_get_units.restype = c_int  # The newest function that is needed, from 0.171.
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         raise DwarfError("libdw is missing; kvtop doctor says how to install it") from None
     for function in (
         dw.elf_memory,

@@ -222,7 +222,7 @@ class DwarfReader:
                 self._give_up(_TOO_SLOW)
             except _TooManyNamesError:
                 self._give_up(_TOO_MANY_NAMES)
-            except (ConnectionError, msgspec.DecodeError, ValueError):
+            except ConnectionError, msgspec.DecodeError, ValueError:
                 self._give_up(self._why_ended(process) if is_ready else _NOT_STARTED)
 
     def _ask_until_idle(self, connection: socket.socket) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing_extensions import override
+from typing import override
 
 from kvtop.analysis.cluster.node_figures import node_figures, test_read_points, test_read_seconds
 from kvtop.util.formatting import duration_text

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Hashable, Sequence
-from typing import ClassVar
+from typing import ClassVar, override
 
 from textual.strip import Strip
-from typing_extensions import override
 
 from kvtop.analysis.cluster.node_metrics import cluster_differences, current_metrics
 from kvtop.diagnosis.cluster.wording.differences import (
@@ -25,7 +24,6 @@ from kvtop.widgets.toolkit.table import (
     COLUMN_GAP,
     Cell,
     ColumnLayout,
-    Item,
     LiveTable,
     Row,
     value_cell,
@@ -41,7 +39,7 @@ _MAX_HELP_LENGTH = 300
 _MAX_HELP_LINES = 3
 
 
-class _MetricsTable(LiveTable[Item]):
+class _MetricsTable[Item](LiveTable[Item]):
     DEFAULT_CSS = "_MetricsTable { padding: 0 1; }"
     SORTABLE = False
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import ClassVar, override
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -11,7 +11,6 @@ from textual.binding import Binding, BindingType
 from textual.content import Content
 from textual.screen import ModalScreen
 from textual.widgets import OptionList
-from typing_extensions import override
 
 from kvtop.widgets.dialogs import DismissesOnce
 from kvtop.workload.tuning import AT_ONCE, OFF, ON, WITH_HEARTBEAT, Tuning, value_text

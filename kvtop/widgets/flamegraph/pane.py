@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-
-from typing_extensions import override
+from typing import override
 
 from kvtop.model.profile.tree import ROOT
 from kvtop.util.formatting import plural

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from math import ceil
-from typing import ClassVar
+from typing import ClassVar, override
 
 from textual import events
 from textual.message import Message
-from typing_extensions import override
 
 from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.model.profile.frames import Frame, FrameKind

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
-from typing import ClassVar
+from typing import ClassVar, override
 
 from msgspec import Struct
 from msgspec.structs import replace
 from textual.strip import Strip
-from typing_extensions import override
 
 from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.analysis.requests.routes import Route

@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from functools import partial
-from typing import ClassVar
+from typing import ClassVar, override
 
 from msgspec.structs import replace
-from typing_extensions import override
 
 from kvtop.analysis.requests.routes import (
     CPU,

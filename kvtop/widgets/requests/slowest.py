@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import islice, pairwise
-from typing import ClassVar
+from typing import ClassVar, override
 
 from textual import events
 from textual.geometry import Size
 from textual.strip import Strip
-from typing_extensions import override
 
 from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.analysis.requests.functions import FunctionFinder

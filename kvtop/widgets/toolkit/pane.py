@@ -8,14 +8,13 @@ state that it shows has changed.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Any, ClassVar
+from typing import Any, ClassVar, override
 
 from textual import events
 from textual.binding import Binding, BindingType
 from textual.geometry import Offset, Region, Size
 from textual.strip import Strip
 from textual.widget import Widget
-from typing_extensions import override
 
 from kvtop.model.events import Health
 from kvtop.model.state.run_state import RunState

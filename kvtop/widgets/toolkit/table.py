@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Sequence
-from typing import Any, ClassVar, Generic, TypeVar
+from typing import Any, ClassVar, override
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -15,7 +15,6 @@ from textual import events
 from textual.geometry import Size
 from textual.message import Message
 from textual.strip import Strip
-from typing_extensions import override
 
 from kvtop.model.profile.request_labels import shorten_request
 from kvtop.model.state.run_state import RunState
@@ -97,7 +96,6 @@ def value_cell(show: Callable[[Any], str], value: float | None, style: str = "")
 
 
 Row = dict[str, Cell]
-Item = TypeVar("Item")
 
 
 _EMPTY_CELL = Cell("")
@@ -139,7 +137,7 @@ def widened(column: ColumnLayout, names: Iterable[str]) -> ColumnLayout:
     return replace(column, width=max(column.width, min(longest, _MAX_NAME_WIDTH)))
 
 
-class LiveTable(Pane, Generic[Item]):
+class LiveTable[Item](Pane):
     """A pane with one row per item.
 
     Subclasses implement `identity` and `row`, and may override `filter_text` and `sort_value`.

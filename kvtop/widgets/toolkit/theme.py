@@ -9,7 +9,7 @@ background changes.
 from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
-from typing import ClassVar
+from typing import ClassVar, override
 
 from rich.style import Style
 from textual.css.styles import RenderStyles
@@ -17,7 +17,6 @@ from textual.dom import DOMNode
 from textual.filter import ANSIToTruecolor, LineFilter
 from textual.scroll_view import ScrollView
 from textual.theme import Theme
-from typing_extensions import override
 
 from kvtop.widgets.toolkit.contrast import legible
 

@@ -14,7 +14,7 @@ import random
 import threading
 import time
 from collections.abc import AsyncIterator, Coroutine, Iterable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.message import DecodeError
 from msgspec import Struct
@@ -38,8 +38,6 @@ _CONNECT_SECONDS = 0.1
 _MIN_BACKOFF_SECONDS = 0.01
 _MAX_BACKOFF_SECONDS = 0.3
 _OPEN_SESSION = kv.Batch(commands=(kv.Command(operation=kv.OPEN_SESSION),)).SerializeToString()
-
-T = TypeVar("T")
 
 
 class ClerkError(Exception):
@@ -455,5 +453,5 @@ class SyncClerk:
         cluster = Cluster(addresses)
         return Clerk(cluster, deadline=deadline), cluster
 
-    def _run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def _run[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()

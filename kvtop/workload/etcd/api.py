@@ -48,5 +48,5 @@ async def _post(connection: HttpConnection, path: str, body: bytes, timeout: flo
 def _error_message(response: Response) -> str:
     try:
         return str(response.json()["error"])
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return f"HTTP status {response.status}"

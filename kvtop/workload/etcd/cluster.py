@@ -57,7 +57,7 @@ def load_ports(directory: Path, options: Start) -> MemberPorts:
     except FileNotFoundError:
         members = _choose_ports(options.nodes)
         path.write_text(json.dumps(to_builtins(members)) + "\n")
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         raise ValueError(f"{path} is damaged: remove {directory} to start over") from None
     count = len(members.clients)
     if count != options.nodes:

@@ -25,7 +25,7 @@ def parse_log_line(line: str) -> tuple[str, str] | None:
     try:
         record = json.loads(line)
         level, message = _LOG_LEVELS[record["level"]], str(record["msg"])
-    except (ValueError, KeyError, TypeError, RecursionError):
+    except ValueError, KeyError, TypeError, RecursionError:
         return None
     fields = (f"{name}={value}" for name, value in record.items() if name not in _HIDDEN_FIELDS)
     return level, " ".join((message, *fields))

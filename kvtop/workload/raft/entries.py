@@ -38,7 +38,7 @@ def unpack_entries(first: int, count: int, data: bytes) -> tuple[Entry, ...]:
             end = position + length
             entries.append(make(Entry, (index, term, _KINDS[kind], data[position:end])))
             position = end
-    except (struct.error, IndexError):
+    except struct.error, IndexError:
         raise ValueError(f"{count} entries do not fit {len(data)} bytes") from None
     if position != len(data):
         raise ValueError(f"{count} entries are {position} bytes, not {len(data)}")

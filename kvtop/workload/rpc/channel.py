@@ -254,7 +254,6 @@ class Channel:
 
     async def _connect(self) -> _ClientConnection | None:
         try:
-            # In Python 3.11, wait_for() returns so late that the connection can be lost unnoticed.
             async with asyncio.timeout(_CONNECT_TIMEOUT_SECONDS):
                 _, connection = await self._loop.create_connection(
                     lambda: _ClientConnection(self), self.host, self.port

@@ -134,7 +134,6 @@ class FrameConnection(FlowControlled):
     def send_frame(self, request_id: int, *payload: bytes) -> None:
         """Send a frame immediately. It is dropped if the connection is closed."""
         if self.transport is not None:
-            # In early releases of Python 3.12 and 3.13, writelines() never calls pause_writing().
             self.transport.write(pack_frame(request_id, *payload))
 
     def queue_frame(self, request_id: int, payload: bytes) -> None:

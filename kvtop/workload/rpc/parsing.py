@@ -10,7 +10,6 @@ The wire format is described at https://protobuf.dev/programming-guides/encoding
 from __future__ import annotations
 
 from functools import cache
-from typing import TypeVar
 
 from google.protobuf.descriptor import Descriptor
 from google.protobuf.message import DecodeError, Message
@@ -37,14 +36,12 @@ _VARINT = 0
 _LENGTH_DELIMITED = 2
 _FIXED_SIZES = {1: 8, 5: 4}
 
-M = TypeVar("M", bound=Message)
-
 
 class BadRequest(ValueError):
     """A request is malformed or too large. The message is sent back to the client."""
 
 
-def parse(message_type: type[M], data: bytes, required: tuple[str, ...] = ()) -> M:
+def parse[M: Message](message_type: type[M], data: bytes, required: tuple[str, ...] = ()) -> M:
     """Parse an untrusted message.
 
     Raises BadRequest if it is malformed, has too many fields or lacks a ``required`` one.
@@ -54,7 +51,7 @@ def parse(message_type: type[M], data: bytes, required: tuple[str, ...] = ()) ->
         if len(data) > MAX_UNCOUNTED_BYTES:
             _check_field_count(descriptor, data)  # type: ignore[arg-type]
         message = message_type.FromString(data)
-    except (DecodeError, IndexError):
+    except DecodeError, IndexError:
         raise BadRequest(f"malformed {descriptor.name} message") from None
     for name in required:
         if not message.HasField(name):

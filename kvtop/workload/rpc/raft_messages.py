@@ -85,7 +85,7 @@ class MessageCodec:
             message_type = _TYPES[data[0]]
             layout = _LAYOUTS[message_type]
             _, cluster, *fields = layout.unpack_from(data)
-        except (IndexError, struct.error):
+        except IndexError, struct.error:
             raise ValueError("not a Raft message") from None
         if cluster != self._cluster:
             raise ValueError("message from a different cluster")

@@ -23,7 +23,7 @@ from kvtop.workload.storage.directory import sync_directory
 _STAMP = "stamp"
 _FINGERPRINT = struct.Struct("<Qqq")
 
-# See statx(2). Python has no wrapper for it before 3.15.
+# See statx(2). Pythons that were built for old systems, such as conda-forge's, lack os.statx.
 _AT_FDCWD = -100
 _STATX_BTIME = 0x800
 _STATX = struct.Struct("=I76xqI164x")

@@ -16,7 +16,6 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 from msgspec import Struct
 
@@ -60,8 +59,6 @@ _FULL_DISK_RETRY_SECONDS = 0.5
 _SEGMENT_HEADROOM_BYTES = 4096
 """Room for the header and the first batch, when a segment is sized for one oversized batch."""
 _SPARE_SEGMENT = "spare.tmp"
-
-T = TypeVar("T")
 
 
 class Recovered(Struct, frozen=True):
@@ -421,7 +418,7 @@ class Persister:
             remove_other_snapshots(self._snapshot_directory, self.snapshot)
         self._delete_segments(index)
 
-    def _retry_while_full(self, write: Callable[..., T], *arguments: object) -> T:
+    def _retry_while_full[T](self, write: Callable[..., T], *arguments: object) -> T:
         while True:
             try:
                 result = write(*arguments)

@@ -45,7 +45,7 @@ class Http(Client):
             try:
                 response.begin()
                 response.read()
-            except (http.client.IncompleteRead, http.client.RemoteDisconnected):
+            except http.client.IncompleteRead, http.client.RemoteDisconnected:
                 self.reopen()
                 return False
             return response.status == 200

@@ -364,7 +364,7 @@ def has_samples(directory: Path) -> bool:
     """Return whether the newest recording, which is still open, has samples."""
     try:
         return len(Recording.open(recordings_in(directory)[-1]).load_state().ring) > 5
-    except (IndexError, RecordingError):
+    except IndexError, RecordingError:
         return False  # The file has only just been created.
 
 

@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from io import FileIO
 from pathlib import Path
-from typing import TypeVar
 
 from kvtop.linux.blocked_call import BlockedCall, read_blocked_call
 from kvtop.linux.procfs import Memory, proc_bytes, proc_text, threads_of
@@ -21,7 +20,6 @@ from kvtop.runtimes.hotspot.vm import SUPPORTED_VERSIONS
 from kvtop.runtimes.interface import InconsistentReadError, LoadedProgram, Stack
 from tests.collectors.helpers import processes, read_line
 
-T = TypeVar("T")
 SOURCE = Path(__file__).with_name("Scenes.java")
 _LINES = SOURCE.read_text().splitlines()
 _PERIOD_SECONDS = 0.001
@@ -56,7 +54,7 @@ def functions(stack: Stack) -> list[str]:
     return [frame.function for frame in stack]
 
 
-def first(results: Iterator[T], condition: Callable[[T], object]) -> T:
+def first[T](results: Iterator[T], condition: Callable[[T], object]) -> T:
     return next(filter(condition, results))
 
 

@@ -56,7 +56,7 @@ def test_forged_memory_and_stacks_raise_only_the_expected_errors(
         memory.share = share / 10 if forges_tables else 0.0
         try:
             unwinder = attach(LoadedProgram(memory, sampled.maps))
-        except (InconsistentReadError, UnsupportedRuntimeError):
+        except InconsistentReadError, UnsupportedRuntimeError:
             return
         if unwinder is None:
             return

@@ -90,9 +90,6 @@ def test_a_read_of_coroutines_that_runs_out_of_time_is_given_up(
         assert not reader.waiting_stacks(memory)
 
 
-@pytest.mark.skipif(
-    sys.version_info < (3, 13), reason="needs the offsets that Python publishes since 3.13"
-)
 def test_tasks_are_not_read_with_an_absurd_published_offset(
     pid: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

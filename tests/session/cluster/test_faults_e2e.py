@@ -72,7 +72,7 @@ class Observer:
     async def wait(self, condition: Callable[[], object]) -> None:
         try:
             await until(condition, PATIENCE)
-        except (TimeoutError, AssertionError):
+        except TimeoutError, AssertionError:
             pytest.fail(f"gave up at {self.headline()!r}: {self.health}")
 
     async def wait_for_headline(self, pattern: str) -> None:

@@ -64,7 +64,7 @@ def reference_stacks(data: Path, program: Path) -> list[tuple[Call, ...]]:
 
 
 def is_same_path(reference: Sequence[Call], frames: Sequence[Frame]) -> bool:
-    return len(reference) == len(frames) and all(map(Call.allows, reference, frames))
+    return len(reference) == len(frames) and all(map(Call.allows, reference, frames, strict=False))
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ from __future__ import annotations
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 from kvtop.workload.raft.core import Raft, Settings
 from kvtop.workload.raft.types import (
@@ -26,8 +26,6 @@ from kvtop.workload.raft.types import (
     VoteReply,
 )
 
-M = TypeVar("M", bound=RaftMessage)
-
 
 @dataclass(slots=True)
 class Output:
@@ -37,11 +35,11 @@ class Output:
     committed: list[Entry] = field(default_factory=list)
     reads: list[ReadState] = field(default_factory=list)
 
-    def of(self, message_type: type[M]) -> list[M]:
+    def of[M: RaftMessage](self, message_type: type[M]) -> list[M]:
         """Return the messages of one type."""
         return [message for message in self.messages if isinstance(message, message_type)]
 
-    def only(self, message_type: type[M]) -> M:
+    def only[M: RaftMessage](self, message_type: type[M]) -> M:
         """Return the message of this type, and fail unless there is exactly one."""
         [message] = self.of(message_type)
         return message

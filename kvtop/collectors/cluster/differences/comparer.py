@@ -14,7 +14,6 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Collection, Mapping, Sequence
 from math import inf
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -70,8 +69,6 @@ _FIGURES_OF_RAFT = "role", "has_leader", "leader_changes", "is_learner", "commit
 because they are already on screen and say nothing about the clients.
 """
 
-_Change = TypeVar("_Change")
-
 
 class ScrapeHistory:
     """The recent and baseline metrics pages of one cluster member."""
@@ -107,9 +104,9 @@ class ScrapeHistory:
         """Return the rate, mean or level of each series over the recent scrapes."""
         return self._without_gaps(values_during(list(self.recent)), self.recent[0])
 
-    def _without_gaps(
-        self, changes: Mapping[DerivedSeries, _Change], start: Scrape
-    ) -> dict[DerivedSeries, _Change]:
+    def _without_gaps[Change](
+        self, changes: Mapping[DerivedSeries, Change], start: Scrape
+    ) -> dict[DerivedSeries, Change]:
         """Drop the series that are missing from the scrape ``start`` but were in an older scrape.
 
         Such a counter would look new, and its whole total would count as a recent increase.

@@ -142,7 +142,7 @@ class RawSampleBuffer:
         chunks = [
             data[start : start + _CHUNK_BYTES] for start in range(first, len(data), _CHUNK_BYTES)
         ]
-        return data[:first], *map(self._recent_chunks.setdefault, chunks, chunks)
+        return data[:first], *map(self._recent_chunks.setdefault, chunks, chunks, strict=False)
 
     def cut(self, wanted: Callable[[bytes], bool]) -> RawSampleBuffer:
         """Copy the wanted samples into a new buffer, which another thread can write to a file.

@@ -124,6 +124,6 @@ def _is_complete_result(path: Path) -> bool:
     """Return whether pyperf has written all of a result, which a full disk can prevent."""
     try:
         pyperf.BenchmarkSuite.load(str(path))
-    except (OSError, EOFError, ValueError):
+    except OSError, EOFError, ValueError:
         return False
     return True

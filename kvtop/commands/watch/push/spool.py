@@ -83,7 +83,7 @@ class Spool:
         self.open()
         try:
             return self.read(_GAP_NOTICE)
-        except (FileNotFoundError, ValueError):
+        except FileNotFoundError, ValueError:
             return None
 
     def excess(self) -> list[str]:
