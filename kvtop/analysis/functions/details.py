@@ -36,7 +36,13 @@ from kvtop.model.profile.code_origin import (
     is_in_standard_library,
     is_placeholder,
 )
-from kvtop.model.profile.frames import Frame, FrameKind, is_interpreter_call
+from kvtop.model.profile.frames import (
+    Frame,
+    FrameKind,
+    is_interpreter_call,
+    unsymbolized_address,
+    whole_object,
+)
 from kvtop.model.profile.model import Profile
 from kvtop.model.profile.neighbors import neighbors
 from kvtop.model.profile.ring import SampleFilter
@@ -173,6 +179,13 @@ def callees_of(
     return neighbors(table, named, function).callees
 
 
+def _is_call_of(function: Frame, frame: Frame) -> bool:
+    """Return whether a frame is in a function. ``[libz.so.1]`` has all unnamed code of libz."""
+    if frame.symbol == function.symbol:
+        return frame.function == function
+    return unsymbolized_address(frame.symbol) is not None and whole_object(frame) == function
+
+
 def _is_named(table: StackTable, frame_id: int) -> bool:
     return frame_id not in table.interpreter_frames and not is_placeholder(table.frame(frame_id))
 
@@ -195,7 +208,7 @@ def function_in(
     calls = {
         frame
         for frame in set[int]().union(*frames_by_stack.values())
-        if table.frame(frame).symbol == function.symbol and table.frame(frame).function == function
+        if _is_call_of(function, table.frame(frame))
     }
 
     @cache

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.analysis.functions.details import function_in
+from kvtop.analysis.functions.details import callees_of, function_in
 from kvtop.analysis.outline.model import Portion, TimeCategory, portions_of
 from kvtop.analysis.outline.tree import outline_of
 from kvtop.analysis.stacks.trim_stacks import trim_stacks
@@ -108,6 +108,19 @@ def test_the_caller_of_a_callback_is_not_its_wrapper() -> None:
     table, counts = one_sample("serve std::_Function_handler::_M_invoke +std::__invoke +get")
     [caller] = function_in(table, counts, frame_of("get")).callers
     assert caller.frame.symbol == "serve"
+
+
+def test_the_unnamed_code_of_a_library_has_a_total_and_callers_like_any_function() -> None:
+    table = StackTable()
+    unnamed = Frame("[unknown 0x4f10]", "libz.so.1", FrameKind.UNKNOWN)
+    frames = frame_of("serve"), unnamed, frame_of("get")
+    counts = {table.stack_id([table.intern(frame) for frame in frames]): 3}
+    library = Frame("[libz.so.1]", "libz.so.1", FrameKind.UNKNOWN)
+
+    weights = function_in(table, counts, library)
+
+    assert weights.total == callees_of(table, counts, library).total() == 3
+    assert [caller.frame.symbol for caller in weights.callers] == ["serve"]
 
 
 def test_an_inlined_accessor_is_no_leaf_and_so_no_sign_of_a_debug_build() -> None:
