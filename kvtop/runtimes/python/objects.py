@@ -15,7 +15,9 @@ from typing import NamedTuple
 from kvtop.linux.procfs import Memory
 from kvtop.runtimes.python.interpreter import Interpreter
 
-VERSIONS = (3, 11), (3, 12), (3, 13), (3, 14)
+_SHARED_KEYS = {(3, 11): 872, (3, 12): 880, (3, 13): 880, (3, 14): 880, (3, 15): 888}
+"""The offset of ``ht_cached_keys`` in a class, by version."""
+VERSIONS = _SHARED_KEYS.keys()
 DICT, LIST, TUPLE, SET, DEQUE = "dict", "list", "tuple", "set", "collections.deque"
 LRU_CACHE = "functools._lru_cache_wrapper"
 CONTAINERS = DICT, LIST, TUPLE, SET, DEQUE, LRU_CACHE
@@ -209,7 +211,7 @@ class Objects:
             values = table and table + 1
         else:
             values = address + its_type.basic_size if its_type.flags & _INLINE_VALUES else 0
-        keys = number(its_type.address + (872 if version == (3, 11) else 880))  # ht_cached_keys
+        keys = number(its_type.address + _SHARED_KEYS[version])
         return self._entries(keys, values, MAX_NAMESPACE_ENTRIES) if values else []
 
     def _entries(self, keys: int, values: int, count: int) -> list[tuple[int, int]]:
