@@ -1,17 +1,17 @@
 #!/usr/bin/env bash
-# Tests the installation on fresh Debian chroots, each with its own Python and perf.
+# Tests the installation on fresh Debian chroots, each with its own perf.
 #
 # In each chroot it follows the README as a user with sudo and as one without. It then runs the
 # commands in the documentation, and the tests of perf's error messages and of complete stacks.
 #
-#   scripts/distros.sh                        all supported releases
-#   scripts/distros.sh sid:3.15 trixie:3.13   only these RELEASE:PYTHON pairs
+#   scripts/distros.sh              all supported releases
+#   scripts/distros.sh sid trixie   only these
 #
 # Requires root and debootstrap. The chroots (1 GB each) are kept in $DISTROS for the next run.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 DISTROS=${DISTROS:-/var/tmp/kvtop-distros}
-[ $# -gt 0 ] || set -- bookworm:3.11 trixie:3.13 sid:3.13 sid:3.14 sid:3.15
+[ $# -gt 0 ] || set -- bookworm trixie sid
 
 if [ "$(id -u)" != 0 ] || ! command -v debootstrap >/dev/null; then
     echo "Run it as root, with debootstrap installed: apt-get install debootstrap." >&2
@@ -28,7 +28,6 @@ in_chroot() {
             SSL_CERT_FILE=/etc/ssl/certs/ca-certificates.crt "${@:2}"' in_chroot "$@"
 }
 
-# Usage: test_installation PYTHON
 # Runs inside a chroot that has a checkout in /srv/kvtop.
 test_installation() {
     set -euo pipefail
@@ -37,9 +36,7 @@ test_installation() {
     printf '%s\n' 'APT::Get::Assume-Yes "true";' 'Acquire::Check-Valid-Until "false";' \
         >/etc/apt/apt.conf.d/kvtop
     apt-get -qq update
-    apt-get -qq install sudo gcc libc6-dev "$1" "$1-venv" >/dev/null
-    # The installer prefers a Python that an earlier run may have left here to the default one.
-    [ "$(/srv/kvtop/scripts/find-python.sh)" = "/usr/bin/$1" ] || export PYTHON=$1
+    apt-get -qq install sudo gcc libc6-dev >/dev/null
     for user in guest admin; do
         id $user >/dev/null 2>&1 || useradd --create-home --shell /bin/bash $user
         rm -rf /home/$user/kvtop
@@ -65,22 +62,19 @@ test_installation() {
     local kvtop_python=/usr/local/lib/kvtop/bin/python
     $kvtop_python -m pip install -q --disable-pip-version-check \
         pytest pytest-asyncio pytest-timeout hypothesis
-    # Run these once per release, with its default Python, which the README's commands installed.
-    if [ "$(readlink /usr/bin/python3)" = "$1" ]; then
-        echo "-- the commands in the documentation"
-        runuser -u admin -- $kvtop_python -m pytest -m "" tests/docs/test_execution.py
-    fi
+    echo "-- the commands in the documentation"
+    runuser -u admin -- $kvtop_python -m pytest -m "" tests/docs/test_execution.py
     echo "-- perf's error messages and complete stacks"
     $kvtop_python -m pytest -m "" tests/e2e/test_systems.py tests/collectors/perf/test_errors.py
 }
 
 failed=""
 for system in "$@"; do
-    root=$DISTROS/${system%:*} python=python${system#*:}
-    echo "== Debian ${system%:*}, $python"
+    root=$DISTROS/$system
+    echo "== Debian $system"
     if [ ! -e "$root/.made" ]; then
         mkdir -p "$root"
-        debootstrap --variant=minbase --include=ca-certificates "${system%:*}" "$root" >"$root.log" ||
+        debootstrap --variant=minbase --include=ca-certificates "$system" "$root" >"$root.log" ||
             { tail -n 3 "$root.log" >&2; exit 1; }
         touch "$root/.made"
     fi
@@ -89,6 +83,6 @@ for system in "$@"; do
     rm -rf "$root/srv/kvtop"
     mkdir "$root/srv/kvtop"
     git ls-files -z | tar c --null -T - | tar x -C "$root/srv/kvtop"
-    in_chroot "$root" bash -c "$(declare -f test_installation); test_installation $python" || failed="$failed $system"
+    in_chroot "$root" bash -c "$(declare -f test_installation); test_installation" || failed="$failed $system"
 done
 [ -z "$failed" ] || { echo "Failed on:$failed." >&2; exit 1; }

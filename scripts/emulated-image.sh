@@ -4,9 +4,9 @@
 #   scripts/emulated-image.sh DIRECTORY aarch64    for `tests/emulated/arm.py`: with Java and Node.js
 #   scripts/emulated-image.sh DIRECTORY x86_64     for `tests/emulated/kernels.py`: with three kernels
 #
-# It needs Debian, and a Python with pip in $PYTHON. The programs are those of this machine's
-# release, from its own apt sources. They are only unpacked, so nothing is emulated and nothing
-# needs root. Downloads are kept in DIRECTORY.
+# It needs Debian, micromamba, and kvtop's Python with pip in $PYTHON. The programs are those of this
+# machine's release, from its own apt sources, and kvtop's Python is conda-forge's. They are only
+# unpacked, so nothing is emulated and nothing needs root. Downloads are kept in DIRECTORY.
 set -euo pipefail
 mkdir -p "$1"
 directory=$(realpath "$1")
@@ -17,12 +17,12 @@ PATH=$PATH:/usr/sbin
 packages="busybox-static coreutils kmod linux-perf binutils libbpf1 libdw1 libzstd1 python3"
 case $machine in
 aarch64)
-    architecture=arm64
+    architecture=arm64 platform=linux-aarch64
     packages+=" nodejs default-jre-headless"
     kernel_releases=$(. /etc/os-release && echo "$VERSION_CODENAME")
     ;;
 x86_64)
-    architecture=amd64
+    architecture=amd64 platform=linux-64
     kernel_releases="bullseye bookworm trixie"
     ;;
 esac
@@ -75,16 +75,21 @@ for kernel in "$root"/boot/vmlinuz-*; do
 done
 cp tests/emulated/init.sh "$root/init"
 
-echo "Installing the wheels that kvtop needs" >&2
-# Debian's Python has the same version on this machine, and so the same bytecode.
-version=$(/usr/bin/python3 -c 'import sys; print("%d.%d" % sys.version_info[:2])')
+echo "Installing kvtop's Python, and the wheels that it needs" >&2
+version=$(cat .python-version)
+CONDA_OVERRIDE_GLIBC=2.28 micromamba create --quiet --yes --no-pyc --platform "$platform" \
+    --prefix "$root/opt/python" --relocate-prefix /opt/python \
+    --override-channels --channel conda-forge "python=$version"
 "$PYTHON" -c 'import sys, tomllib; print(*tomllib.load(sys.stdin.buffer)["project"]["dependencies"], sep="\n")' \
     <pyproject.toml >"$directory/requirements.txt"
 pip=("$PYTHON" -m pip --quiet --disable-pip-version-check)
 "${pip[@]}" install --no-compile --only-binary :all: --root-user-action ignore \
     --platform "manylinux2014_$machine" --platform "manylinux_2_28_$machine" --python-version "$version" \
-    --target "$root/usr/lib/python3/dist-packages" --requirement "$directory/requirements.txt"
-/usr/bin/python3 -m compileall -qq "$root/usr/lib/python$version" "$root/usr/lib/python3"
+    --target "$root/opt/python/lib/python$version/site-packages" \
+    --requirement "$directory/requirements.txt"
+# Each Python has the same version on this machine, and so the same bytecode.
+"$PYTHON" -m compileall -qq -x /test/ "$root/opt/python/lib/python$version"
+/usr/bin/python3 -m compileall -qq "$root"/usr/lib/python3*
 
 rm -f "$directory/root.ext4"
 mke2fs -q -t ext4 -d "$root" "$directory/root.ext4" 2G

@@ -3,8 +3,7 @@
 #
 #   scripts/find-python.sh [fast] [root-owned]
 #
-# By default it prefers the version that kvtop is developed with (.python-version). If $PYTHON is
-# set, that is the only candidate, and the exit code for an unsuitable one is 2.
+# If $PYTHON is set, that is the only candidate, and the exit code for an unsuitable one is 2.
 #
 #   fast         Prefer a Python that was built with profile-guided optimization, which makes kvtop
 #                about a fifth cheaper. Distributions build theirs that way, and pyenv does not.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import compileall
 import os
 import shutil
 import subprocess
@@ -11,8 +12,6 @@ from msgspec import Struct
 
 REPOSITORY = Path(__file__).parents[2]
 PROGRAMS = Path(__file__).with_name("programs")
-_DEBIAN_PYTHON = "/usr/bin/python3"
-"""Debian's Python, which has the same version as the Python in the emulated system."""
 _QEMU_OPTIONS = "-m", "2G", "-nodefaults", "-display", "none", "-serial", "stdio", "-no-reboot"
 _KERNEL_OPTIONS = (
     "root=/dev/nvme0n1 rootwait rw init=/init quiet panic=-1"
@@ -71,7 +70,7 @@ def run_emulated(machine: Machine, directory: Path, script: str) -> str:
     The script can call ``kvtop``, and must succeed. The files that it writes to out/ are copied
     back. Its errors and those of the kernel are printed.
     """
-    subprocess.run([_DEBIAN_PYTHON, "-m", "compileall", "-q", REPOSITORY / "kvtop"], check=True)
+    assert compileall.compile_dir(REPOSITORY / "kvtop", quiet=1)
     shutil.copytree(REPOSITORY / "kvtop", directory / "kvtop")
     (directory / "script").write_text(script)
     out = directory / "out"

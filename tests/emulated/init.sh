@@ -4,7 +4,7 @@ export PATH=/usr/bin:/usr/sbin:/usr/lib/jvm/default-java/bin:/busybox HOME=/tmp 
 busybox mkdir /busybox
 /bin/busybox --install -s /busybox
 ln -s busybox /usr/bin/sh
-printf '#!/bin/sh\nexec python3 -m kvtop "$@"\n' >/usr/bin/kvtop && chmod +x /usr/bin/kvtop
+printf '#!/bin/sh\nexec /opt/python/bin/python3 -m kvtop "$@"\n' >/usr/bin/kvtop && chmod +x /usr/bin/kvtop
 mount -t devtmpfs devtmpfs /dev
 mount -t proc proc /proc
 mount -t sysfs sysfs /sys
