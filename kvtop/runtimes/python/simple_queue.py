@@ -15,7 +15,7 @@ from kvtop.runtimes.python.value_stacks import ValueStacks
 SIMPLE_QUEUE_GET = Location("SimpleQueue.get", "<built-in>/queue.py", 0)
 
 _FIRST_VERSION = 3, 7
-_FOR_ITER_OPCODES = {(3, 11): 93, (3, 12): 93, (3, 13): 72}
+_FOR_ITER_OPCODES = {(3, 11): 93, (3, 12): 93, (3, 13): 72, (3, 14): 70, (3, 15): 68}
 _ITERATOR_CALLABLE = 0  # the first member in iterobject.c
 
 

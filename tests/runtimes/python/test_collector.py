@@ -461,9 +461,7 @@ locks_in_loop()
 async def test_a_simple_queue_is_told_from_a_lock(python: str) -> None:
     if version_of(python) < (3, 7):
         return  # It has no SimpleQueue.
-    consumers = {"takes", "takes_with_timeout", "takes_bound"}
-    if version_of(python) <= (3, 13):
-        consumers.add("iterates")
+    consumers = {"takes", "takes_with_timeout", "takes_bound", "iterates"}
 
     def callers_of_get() -> set[str]:
         waits = samples.in_function(WALL_CLOCK, "SimpleQueue.get")
