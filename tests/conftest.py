@@ -16,7 +16,7 @@ from hypothesis import HealthCheck, settings
 from textual.notifications import Notification
 
 from kvtop.collectors.perf import errors
-from kvtop.linux import gateway, permission_hints, scans, scheduling
+from kvtop.linux import gateway, permission_hints, scans
 from kvtop.linux.permissions import Permissions
 from kvtop.symbols.source_permissions import NAMED_FILES
 from kvtop.util import redact
@@ -128,4 +128,4 @@ def same_on_every_machine(request: pytest.FixtureRequest, monkeypatch: pytest.Mo
     request.getfixturevalue("advice_for_host")
     monkeypatch.setattr(gateway, "_history", type(gateway._history)())
     # kvtop's main would lower the priority of all later tests, and only root can raise it again.
-    monkeypatch.setattr(scheduling, "yielding_cpu", nullcontext)
+    monkeypatch.setattr("kvtop.cli.main.yielding_cpu", nullcontext)

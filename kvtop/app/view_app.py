@@ -23,6 +23,8 @@ from kvtop.util.formatting import amount, as_sentence
 from kvtop.widgets.dialogs import TextScreen
 from kvtop.widgets.keys import KEYS, SECONDARY_KEYS, Key
 from kvtop.widgets.samples import location
+lazy from kvtop.app.save import report_saved
+lazy from kvtop.app.saved_files import save_view
 
 _FILE_ACTIONS = (
     "open_selection",
@@ -131,9 +133,6 @@ class ViewApp(ScreenApp):
     @work(exclusive=True)
     async def action_save(self) -> None:
         """Save the flamegraph as SVG."""
-        from kvtop.app.save import report_saved
-        from kvtop.app.saved_files import save_view
-
         shown, meta = self.file_screen.shown(), self.file_screen.profile.meta
         await report_saved(self, save_view(self.directory, shown, self.state.table, meta))
 

@@ -28,6 +28,8 @@ from kvtop.cli.streams import STDOUT
 from kvtop.cli.targets import is_program
 from kvtop.config.settings import Config, UsageError, config_path
 from kvtop.linux.output_files import is_stream, read_start
+lazy from kvtop.formats.detect import HEAD_SIZE, is_perf_data, is_recording
+lazy from kvtop.workload.storage.directory import is_node_directory
 
 _Identity = tuple[int, int] | str
 """The device and inode of a file that exists, or else the real path that it would have."""
@@ -169,10 +171,6 @@ def _kind_of(output: OutputFile) -> ProtectedKind | None:
         return None  # There is no such file, or writing it will fail too.
     if not stat.S_ISREG(status.st_mode):
         return None
-    # Most runs start without these imports.
-    from kvtop.formats.detect import HEAD_SIZE, is_perf_data, is_recording
-    from kvtop.workload.storage.directory import is_node_directory
-
     # A node's files are in its directory, or one level below.
     if any(map(is_node_directory, output.path.resolve().parents[:2])):
         return ProtectedKind.NODE_DATA

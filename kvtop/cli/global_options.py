@@ -8,6 +8,7 @@ import sys
 from kvtop.cli.file_guard import check_run
 from kvtop.config.settings import Config
 from kvtop.util import redact
+lazy from kvtop.session import debug_log
 
 
 def apply_global_options(config: Config) -> None:
@@ -20,6 +21,4 @@ def apply_global_options(config: Config) -> None:
     redact.learn(redact.secrets_of_environment(os.environ))
     redact.learn(redact.secret_values(config.command))
     if config.debug is not None:
-        from kvtop.session import debug_log  # Slow to import, and seldom needed.
-
         debug_log.start(config.debug, sys.argv[1:])

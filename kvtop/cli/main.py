@@ -20,6 +20,7 @@ from errno import EACCES, EDQUOT, ELOOP, ENAMETOOLONG, ENOSPC, EROFS
 from math import inf
 from types import ModuleType
 from typing import NoReturn
+lazy from dataclasses import replace
 
 from kvtop.cli import streams
 from kvtop.cli.command_table import (
@@ -37,6 +38,19 @@ from kvtop.cli.streams import OutputError
 from kvtop.config.errors import UsageError
 from kvtop.util import resources
 from kvtop.util.sanitize import safe_text
+lazy from kvtop.cli import targets
+lazy from kvtop.cli.global_options import apply_global_options
+lazy from kvtop.cli.targets import (
+    from_perf_command,
+    parse_with_target,
+    require_services,
+    split_command,
+    typo_hint,
+)
+lazy from kvtop.config.crash_log import report_crash
+lazy from kvtop.config.settings import add_options, load, options_missing_from
+lazy from kvtop.linux.allocator import returning_freed_memory
+lazy from kvtop.linux.scheduling import yielding_cpu
 
 _USAGE = """\
 kvtop [options] [PID | NAME | [HOST]:PORT | FILE]
@@ -76,8 +90,6 @@ _UNKNOWN_FLAG = re.compile(r"unrecognized arguments: .*?(?P<flag>--?[a-z][^ =]*)
 
 class _Parser(argparse.ArgumentParser):
     def error(self, message: str) -> NoReturn:
-        from kvtop.cli.targets import typo_hint
-
         if invalid := _INVALID_VALUE.fullmatch(message):
             flags = invalid["flags"]
             message = f"argument {flags}: {invalid['value']} {self._requirement(flags)}"
@@ -110,8 +122,6 @@ class _MainParser(_Parser):
 
 def build_parser() -> _MainParser:
     """Return the parser for ``kvtop`` without a subcommand."""
-    from kvtop.config.settings import add_options
-
     parser = _MainParser(
         prog="kvtop",
         usage=_USAGE,
@@ -204,8 +214,6 @@ def _report_unexpected(error: Exception) -> int:
         name = safe_text(os.fsdecode(error.filename))
         print(f"kvtop: cannot use {name}: {error.strerror}.", file=sys.stderr)
         return 2
-    from kvtop.config.crash_log import report_crash
-
     print(f"kvtop: internal error: {report_crash(error)}", file=sys.stderr)
     return 1
 
@@ -224,8 +232,6 @@ def _dispatch(argv: Sequence[str], program: str) -> int:
         argv = [*argv[1:], "--help"]
     name = argv[0] if argv else ""
     if name in PERF_COMMANDS:
-        from kvtop.cli.targets import from_perf_command
-
         return _run_on_target(from_perf_command(command_parser(name), name, argv[1:]), name)
     if name in COMMANDS or (name in ENTRY_POINTS and argv[1:] == ["--help"]):
         return _run_command(name, argv[1:])
@@ -233,8 +239,6 @@ def _dispatch(argv: Sequence[str], program: str) -> int:
 
 
 def _run_on_target(argv: Sequence[str], perf_command: str | None = None) -> int:
-    from kvtop.cli import targets
-
     parser = build_parser()
     targets.reject_other_commands(parser, argv)
     if targets.names_file(parser, argv):
@@ -247,12 +251,6 @@ def _run_on_target(argv: Sequence[str], perf_command: str | None = None) -> int:
 
 
 def _profile(arguments: argparse.Namespace, perf_command: str | None) -> int:
-    from dataclasses import replace
-
-    from kvtop.cli.global_options import apply_global_options
-    from kvtop.cli.targets import require_services
-    from kvtop.config.settings import load, options_missing_from
-
     unused = options_missing_from(command_parser(perf_command)) if perf_command else []
     config = load(arguments, unused=unused)
     if perf_command and config.once:  # As in perf, record has no default time limit.
@@ -270,12 +268,8 @@ def _run_command(name: str, argv: Sequence[str]) -> int:
         module = _load(name)
         takes_command = hasattr(module, "TAKES_COMMAND")
         if hasattr(module, "TAKES_TARGET"):
-            from kvtop.cli.targets import parse_with_target
-
             arguments = parse_with_target(command_parser(name), argv, takes_command)
         elif takes_command:
-            from kvtop.cli.targets import split_command
-
             options, command = split_command(argv)
             arguments = command_parser(name).parse_args(options)
             arguments.command = command
@@ -292,10 +286,6 @@ def _beside_a_target() -> Iterator[None]:
 
     Enter this before the slow imports, which would otherwise delay the target.
     """
-    # --help must not wait for these imports.
-    from kvtop.linux.allocator import returning_freed_memory
-    from kvtop.linux.scheduling import yielding_cpu
-
     with returning_freed_memory(), yielding_cpu():
         yield
 

@@ -7,18 +7,15 @@ import os
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from kvtop.config.fault_isolation import Safeguard
 from kvtop.config.settings import Config, UsageError
-
-if TYPE_CHECKING:
-    from kvtop.fleet.prometheus.exporter import Exporter
-    from kvtop.fleet.prometheus.server import MetricsServer
-    from kvtop.fleet.prometheus.snapshot import MetricsSnapshot
-    from kvtop.fleet.push_status import PushStatus
+lazy from kvtop.fleet.prometheus.exporter import Exporter
+lazy from kvtop.fleet.prometheus.server import MetricsServer
+lazy from kvtop.fleet.prometheus.snapshot import MetricsSnapshot
+lazy from kvtop.fleet.push_status import PushStatus
 
 _RETRY_SECONDS = 2.0
 """Seconds between attempts to open the metrics port."""
@@ -41,10 +38,6 @@ def serving_metrics(
     if address is None:
         yield None
         return
-    # These are slow to import.
-    from kvtop.fleet.prometheus.exporter import Exporter
-    from kvtop.fleet.prometheus.server import MetricsServer
-
     exporter = Exporter()
 
     def latest() -> MetricsSnapshot:

@@ -13,18 +13,16 @@ from collections.abc import Callable, Coroutine, Iterable
 from contextlib import suppress
 from pathlib import Path
 from types import FrameType
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy from textual.app import App
 
 from kvtop.linux.terminal import is_in_foreground
 from kvtop.util import budget
 from kvtop.util.resources import explain_shortage
 from kvtop.util.sanitize import safe_text
 from kvtop.util.signals import not_ignored
-
-if TYPE_CHECKING:
-    from textual.app import App
-
-    from kvtop.session.base import Session
+lazy from kvtop.session.base import Session
 
 _log = logging.getLogger("kvtop.run")
 _SIGNAL_GRACE_SECONDS = 4.0

@@ -15,7 +15,6 @@ import sys
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, redirect_stdout
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from kvtop.cli.metrics import serving_metrics
 from kvtop.cli.shutdown import Shutdown, print_saved_paths, run_event_loop, stop_recording
@@ -28,11 +27,12 @@ from kvtop.session.errors import StartError
 from kvtop.session.head_start import head_start
 from kvtop.util.async_tasks import cancel, first_completed
 from kvtop.util.sanitize import safe_text
-
-if TYPE_CHECKING:
-    from kvtop.app.app import KvtopApp
-    from kvtop.fleet.prometheus.exporter import Exporter
-    from kvtop.session.base import Session
+lazy from kvtop.app.app import KvtopApp
+lazy from kvtop.cli.headless.loop import import_analysis, print_reports
+lazy from kvtop.fleet.prometheus.exporter import Exporter
+lazy from kvtop.session.base import Session
+lazy from kvtop.session.earlier_recording import replace_old
+lazy from kvtop.session.recorder import check_can_record
 
 _log = logging.getLogger("kvtop.run")
 _SWITCH_INTERVAL = 0.0005
@@ -51,8 +51,6 @@ def run(config: Config) -> int:
 def run_session(config: Config, reporter: Reporter | None, exporter: Exporter | None) -> int:
     """Run a session to its end, while ``exporter`` publishes its metrics. Returns the exit code."""
     if config.record is not None:
-        from kvtop.session.recorder import check_can_record  # A slow import: see `head_start`.
-
         check_can_record(config.record)
     with _printing_reports(config):
         return run_event_loop(_run(config, reporter, exporter))
@@ -108,8 +106,6 @@ async def _run(config: Config, reporter: Reporter | None, exporter: Exporter | N
 
 
 def _headless_reporter(config: Config) -> Reporter:
-    from kvtop.cli.headless.loop import import_analysis, print_reports  # The UI needs neither.
-
     if config.once and config.command:
         sys.setswitchinterval(_SWITCH_INTERVAL)  # A thread imports the analysis later.
     else:
@@ -201,8 +197,6 @@ def _keep_earlier_recording(session: Session, start: asyncio.Task[None]) -> None
     path, recorder = session.config.record, session.recorder
     if path is None or recorder is None or (backup := recorder.backup) is None:
         return
-    from kvtop.session.earlier_recording import replace_old  # A slow import: see `head_start`.
-
     has_started = start.done() and not start.cancelled() and start.exception() is None
     ending = session.state.command_exit
     has_failed = not has_started or recorder.problem or (ending is not None and ending.exit_status)
@@ -241,10 +235,7 @@ async def _run_ui(
     make_app: Callable[[Session], KvtopApp] | None = None,
     start: asyncio.Task[None] | None = None,
 ) -> int:
-    if make_app is None:
-        # Already loaded by _import_ui.
-        make_app = importlib.import_module("kvtop.app.app").KvtopApp
-    app = make_app(session)
+    app = (make_app or KvtopApp)(session)
     gc.freeze()
     gc.enable()
     # Textual reads keys and writes the screen in threads, too.

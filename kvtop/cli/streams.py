@@ -10,7 +10,9 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, redirect_stderr, redirect_stdout, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO, cast
+from typing import BinaryIO, cast
+
+lazy from _typeshed import ReadableBuffer
 
 from kvtop.config.errors import UsageError
 from kvtop.linux.output_files import (
@@ -26,9 +28,7 @@ from kvtop.util import ascii_fallback
 from kvtop.util.formatting import plural
 from kvtop.util.resources import explain_write_error
 from kvtop.util.sanitize import safe_text
-
-if TYPE_CHECKING:
-    from _typeshed import ReadableBuffer
+lazy from kvtop.linux.terminal import is_background_job
 
 STDOUT = "-"
 """The file name that stands for standard output."""
@@ -226,8 +226,6 @@ def show_status(text: str) -> None:
     Pass "" to erase the line before printing anything else. In a background job this function does
     nothing, because the line then belongs to the shell.
     """
-    from kvtop.linux.terminal import is_background_job  # Short commands must not wait for this.
-
     if not is_background_job(2):
         print(f"\r\x1b[K{text}", end="", file=sys.stderr, flush=True)
 

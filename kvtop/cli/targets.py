@@ -16,17 +16,23 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING
+lazy from difflib import get_close_matches
 
 from msgspec import Struct
 
 from kvtop.config.settings import Config, NoTargetError, UsageError, load
 from kvtop.util import redact
 from kvtop.util.sanitize import safe_text
-
-if TYPE_CHECKING:
-    from kvtop.model.events import Service
-    from kvtop.targets.lookup import UnclearService
+lazy from kvtop.model.events import Service
+lazy from kvtop.session.cluster.running import programs_of_clusters
+lazy from kvtop.targets.attach import AttachError
+lazy from kvtop.targets.lookup import (
+    UnclearService,
+    find_services,
+    pid_list,
+    program_names,
+    services_called,
+)
 
 DEFAULT_RECORDING = "perf.kvtop"
 _NAMING_OPTIONS = "--function", "--route"
@@ -217,10 +223,6 @@ def with_services_found(config: Config) -> Config:
     """Replace names and ports by PIDs, containers and units. Raises AttachError."""
     if not config.services:
         return config
-    # --help must not wait for these imports.
-    from kvtop.session.cluster.running import programs_of_clusters
-    from kvtop.targets.lookup import find_services
-
     found = find_services(config.services, config.first_owners, programs_of_clusters(config))
     pids = dict.fromkeys((*config.attach, *found.pids))
     return replace(
@@ -240,9 +242,6 @@ def require_services(config: Config, arguments: Namespace, commands: Iterable[st
     """
     if not config.services:
         return config
-    from kvtop.targets.attach import AttachError
-    from kvtop.targets.lookup import UnclearService
-
     try:
         return with_services_found(config)
     except UnclearService as error:
@@ -255,8 +254,6 @@ def choices_error(
     error: UnclearService, arguments: Namespace, commands: Iterable[str] = ()
 ) -> UsageError:
     """Return the error that lists what the user may have meant by a name or port."""
-    from kvtop.targets.lookup import pid_list, program_names
-
     prog, options, word = arguments.prog.split(), arguments.options, error.word
     choices = [
         _Choice([*prog, *_replace_target(options, word, pid_list(service))], _describe(service))
@@ -341,8 +338,6 @@ def _is_profile(word: str, has_file_option: bool = False) -> bool:
 
 
 def _running(name: str) -> list[Service]:
-    from kvtop.targets.lookup import services_called
-
     return services_called(name)
 
 
@@ -432,7 +427,5 @@ def _shell_text(command: Sequence[str]) -> str:
 
 def typo_hint(word: str, names_by_spelling: Mapping[str, str], min_similarity: float) -> str:
     """Return a suggestion to append to an error message, or '' if no spelling is similar."""
-    from difflib import get_close_matches  # Needed only after a typo.
-
     matches = get_close_matches(word, names_by_spelling, n=1, cutoff=min_similarity)
     return f"; did you mean {shlex.quote(names_by_spelling[matches[0]])}?" if matches else ""

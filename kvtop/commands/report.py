@@ -21,6 +21,10 @@ from kvtop.formats.write import OutputFormat, preferred_suffix
 from kvtop.linux.output_files import unused_path
 from kvtop.model.profile.model import Profile
 from kvtop.util.garbage import rare_collections
+lazy from kvtop.cli.report_input import report_input
+lazy from kvtop.report.compose import compose
+lazy from kvtop.report.html import write_html
+lazy from kvtop.report.markdown import write_markdown
 
 _DESCRIPTION = f"""\
 Write a report: a self-contained HTML page, or Markdown.
@@ -74,12 +78,6 @@ def _named_after_input(arguments: argparse.Namespace) -> str:
 
 
 def _render(output_format: OutputFormat, profile: Profile, arguments: argparse.Namespace) -> bytes:
-    # Bad input is reported before these slow imports.
-    from kvtop.cli.report_input import report_input
-    from kvtop.report.compose import compose
-    from kvtop.report.html import write_html
-    from kvtop.report.markdown import write_markdown
-
     is_html = output_format is OutputFormat.HTML
     source = report_input(arguments.file, profile)
     report = compose(source, arguments.title or "", with_flamegraphs=is_html)

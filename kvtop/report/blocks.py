@@ -6,7 +6,6 @@ from collections.abc import Callable, Sequence
 from enum import StrEnum
 from itertools import compress
 from statistics import median
-from typing import TYPE_CHECKING
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -14,9 +13,7 @@ from msgspec.structs import replace
 from kvtop.report.tables.rests import with_rests
 from kvtop.util.formatting import listing
 from kvtop.util.wrapping import wrap_text
-
-if TYPE_CHECKING:
-    from kvtop.diagnosis.model import Diagnosis, Finding, OutlineRow
+lazy from kvtop.diagnosis.model import Diagnosis, Finding, OutlineRow
 
 _MIN_WIDTH_OF_ROW = 20
 _WIDTH_IN_DOCUMENT = 120

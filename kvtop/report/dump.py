@@ -33,6 +33,8 @@ from kvtop.model.thread_dump import ThreadDump
 from kvtop.report.schemas import DUMP, source_location
 from kvtop.util.formatting import plural
 from kvtop.util.sanitize import safe_text
+lazy from kvtop.analysis.functions.source_locations import SourceLocator
+lazy from kvtop.analysis.timeline import timeline_of
 
 # These limits apply only to the text. The JSON has everything.
 _MAX_GROUPS = 100
@@ -103,9 +105,6 @@ class Dump:
 
         ``span`` must have both a start and an end.
         """
-        # Imported late, so that a live dump starts faster.
-        from kvtop.analysis.functions.source_locations import SourceLocator
-        from kvtop.analysis.timeline import timeline_of
 
         def functions_of(stack: int) -> list[AppFunction]:
             frames = reversed(state.table.resolved(stack))

@@ -7,15 +7,13 @@ output against them, and they are installed as the documentation of every key.
 from __future__ import annotations
 
 from math import isfinite
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec import Struct
 
 from kvtop import __version__
-
-if TYPE_CHECKING:
-    from kvtop.analysis.functions.app_frames import AppFunction
-    from kvtop.diagnosis.model import Finding, OutlineRow
+lazy from kvtop.analysis.functions.app_frames import AppFunction
+lazy from kvtop.diagnosis.model import Finding, OutlineRow
 
 
 class Schema(Struct, frozen=True):

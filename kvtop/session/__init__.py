@@ -10,44 +10,33 @@ Imports inside functions are deliberate: they shorten the time to the first samp
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from kvtop.collectors.cluster.description import Description
-    from kvtop.config.settings import Config
-    from kvtop.session.live import LiveSession
+lazy from kvtop.collectors.cluster.description import Description
+lazy from kvtop.config.settings import Config
+lazy from kvtop.config.values import BUILT_IN_STORES
+lazy from kvtop.session.cluster.running import may_be_cluster, read_description
+lazy from kvtop.session.cluster.started import ClusterSession
+lazy from kvtop.session.cluster.started_store import store_directory
+lazy from kvtop.session.cluster.watched import WatchedClusterSession
+lazy from kvtop.session.command import CommandSession
+lazy from kvtop.session.live import LiveSession
+lazy from kvtop.session.machine import MachineSession
+lazy from kvtop.session.program import ProgramSession
 
 
 def make_session(config: Config) -> LiveSession:
     """Return the kind of live session that the options ask for. It has not been started yet."""
     if config.all:
-        from kvtop.session.machine import MachineSession
-
         return MachineSession(config)
     if config.command:
-        from kvtop.session.command import CommandSession
-
         return CommandSession(config)
     if not (config.attaches or config.endpoints) and (description := _store_to_start(config)):
-        from kvtop.session.cluster.started import ClusterSession
-
         return ClusterSession(config, description)
-    from kvtop.session.cluster.running import may_be_cluster
-
     if may_be_cluster(config):
-        from kvtop.session.cluster.watched import WatchedClusterSession
-
         return WatchedClusterSession(config)
-    from kvtop.session.program import ProgramSession
-
     return ProgramSession(config)
 
 
 def _store_to_start(config: Config) -> Description | None:
-    from kvtop.config.values import BUILT_IN_STORES
-    from kvtop.session.cluster.running import read_description
-    from kvtop.session.cluster.started_store import store_directory
-
     description = read_description(config.cluster, store_directory(config))
     can_start = config.cluster in BUILT_IN_STORES or description.settings.start
     return description if can_start else None

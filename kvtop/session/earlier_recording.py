@@ -13,6 +13,7 @@ from pathlib import Path
 from kvtop.formats.recording.meta import RecordingError
 from kvtop.linux.output_files import open_own_file, rename_file, unused_path
 from kvtop.util.sanitize import safe_text
+lazy from kvtop.formats.detect import HEAD_SIZE, is_recording
 
 
 def check_can_back_up(path: Path) -> None:
@@ -51,8 +52,6 @@ def _old(path: Path) -> Path:
 
 
 def _check_is_recording(path: Path) -> None:
-    from kvtop.formats.detect import HEAD_SIZE, is_recording  # Most runs start without it.
-
     name = safe_text(str(path))
     refusal = f"{name} exists and is not a recording: choose another name"
     try:

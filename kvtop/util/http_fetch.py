@@ -14,11 +14,10 @@ from collections.abc import Mapping
 from contextlib import closing, suppress
 from functools import cache
 from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnection, IncompleteRead
-from typing import TYPE_CHECKING, cast
+from typing import cast
 from urllib.parse import urlsplit, urlunsplit
 
-if TYPE_CHECKING:
-    from _typeshed import WriteableBuffer
+lazy from _typeshed import WriteableBuffer
 
 _CHUNK_BYTES = 64 << 10
 _MAX_ERROR_BYTES = 16 << 10

@@ -7,6 +7,7 @@ import json
 from errno import EFBIG, EILSEQ
 from pathlib import Path
 from typing import IO, Any
+lazy import tomllib
 
 MAX_SETTINGS_BYTES = 1_000_000
 """The size limit of a settings file. The largest real ones have a few kilobytes."""
@@ -35,8 +36,6 @@ def read_settings(path: Path) -> str:
 
 def parse_toml_text(text: str) -> dict[str, Any]:
     """Parse TOML. Raises ValueError, whose message has the line of a syntax error."""
-    import tomllib  # The import takes 10 ms, and most users have no settings file.
-
     try:
         return tomllib.loads(text)
     except RecursionError:

@@ -10,6 +10,8 @@ from __future__ import annotations
 import re
 from typing import Protocol
 
+lazy import re2
+
 _ESCAPE_SEQUENCE = re.compile(r"\\.")
 _MAX_MEMORY_BYTES = 1 << 20
 """RE2's memory limit for a compiled pattern, which also bounds the matching time per character."""
@@ -36,8 +38,6 @@ class UserPattern:
     """
 
     def __init__(self, pattern: str, ignore_case: bool = False, is_literal: bool = False) -> None:
-        import re2  # Most runs have no pattern, and the import would delay their start by 7 ms.
-
         options = re2.Options()
         options.case_sensitive = not ignore_case
         options.literal = is_literal

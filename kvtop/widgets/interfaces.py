@@ -3,22 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Protocol, runtime_checkable
+from typing import Protocol, runtime_checkable
+lazy from collections.abc import Callable
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
+lazy from textual.screen import Screen
 
-    from textual.screen import Screen
-
-    from kvtop.analysis.cluster.health import NodeProblem
-    from kvtop.diagnosis.model import Finding
-    from kvtop.model.events import Service
-    from kvtop.model.profile.frames import Frame
-    from kvtop.model.profile.scope import Scope
-    from kvtop.model.state.run_state import RunState
-    from kvtop.session.base import Session
-    from kvtop.widgets.flamegraph.baseline import Baseline
-    from kvtop.workload.supervisor.protocol import Fault
+lazy from kvtop.analysis.cluster.health import NodeProblem
+lazy from kvtop.diagnosis.model import Finding
+lazy from kvtop.model.events import Service
+lazy from kvtop.model.profile.frames import Frame
+lazy from kvtop.model.profile.scope import Scope
+lazy from kvtop.model.state.run_state import RunState
+lazy from kvtop.session.base import Session
+lazy from kvtop.widgets.flamegraph.baseline import Baseline
+lazy from kvtop.workload.supervisor.protocol import Fault
 
 
 class Viewer(Protocol):

@@ -22,7 +22,6 @@ from textual import events
 from textual.geometry import Size
 from textual.keys import key_to_character
 
-from kvtop.app import drill_down
 from kvtop.app.app import KvtopApp
 from kvtop.app.replay_app import ReplayApp
 from kvtop.config.settings import Config
@@ -128,8 +127,8 @@ async def visit_fakes(seed: int, directory: Path) -> None:
     await machine.start()
     service = FakeSession(replace(options, attach=(1,)))
     with (
-        patch.object(drill_down, "machine_session", lambda _: FakeSession(options, machine.state)),
-        patch.object(drill_down, "service_session", lambda *_: service),
+        patch("kvtop.app.app.machine_session", lambda _: FakeSession(options, machine.state)),
+        patch("kvtop.app.shown_run.service_session", lambda *_: service),
     ):
         await send_inputs(KvtopApp(FakeSession(options, filled())), seed)
 
@@ -149,6 +148,6 @@ def test_runs_that_are_opened_from_another_survive_random_input(seed: int) -> No
 async def test_a_live_run_survives_random_input(argv: list[str], pid: int, tmp_path: Path) -> None:
     own_process = config("--attach", str(pid), output=tmp_path)
     # The machine's other services are not ours to profile.
-    with patch.object(drill_down, "service_session", lambda *_: make_session(own_process)):
+    with patch("kvtop.app.shown_run.service_session", lambda *_: make_session(own_process)):
         async with started(make_session(config(*argv, output=tmp_path))) as session:
             await send_inputs(KvtopApp(session), seed=1, steps=2 * STEPS)

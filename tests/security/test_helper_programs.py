@@ -306,7 +306,7 @@ async def test_fetched_names_are_used_as_soon_as_they_arrive(
     compile_c(BUSY_C_PROGRAM, program, "-s")
     download: Future[debuginfod.DebugFile | None] = Future()
     monkeypatch.setenv("DEBUGINFOD_URLS", "http://127.0.0.1:1")
-    monkeypatch.setattr(debuginfod, "fetch_names", lambda elf: download)
+    monkeypatch.setattr("kvtop.symbols.objects.fetch_names", lambda elf: download)
     table, sources = StackTable(), SourceFrames()
     frames = ScriptParser(table, symbols=ObjectSymbols(), sources=sources).frames
     stack = table.stack_id(frames.parse([f"\t{address:16x} [unknown] ({program})"], os.getpid()))

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
@@ -30,9 +29,7 @@ from kvtop.model.events import Holder, KernelState, OnChild, OnSocket, ThreadSta
 from kvtop.model.profile.languages.language import LOCK_WAITS
 from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.thread_dump import SeenStack, SeenThread, ThreadDump
-
-if TYPE_CHECKING:
-    from kvtop.analysis.timeline import Timeline
+lazy from kvtop.analysis.timeline import Timeline
 
 MIN_SHARE_OF_RANGE = 0.8
 """Fraction of a time range for which a thread must have been observed to count as blocked

@@ -22,6 +22,7 @@ from kvtop.widgets.interfaces import RunViewer
 from kvtop.widgets.keys import Key
 from kvtop.widgets.toolkit.table import LiveTable
 from kvtop.workload.tuning import Tuning
+lazy from kvtop.widgets.cluster.tuning import TuningScreen
 
 _SECONDS_BETWEEN_LOOKS = 0.25
 """Seconds between checks for a change in a node's state, so that a lost quorum appears without
@@ -89,8 +90,6 @@ class ClusterScreen(DashboardScreen):
     @override
     def action_tune(self) -> None:
         """Ask which setting of the store to change, and change it."""
-        from kvtop.widgets.cluster.tuning import TuningScreen
-
         controls = self.viewer.session.controls
         if controls is None or controls.tuning is None:
             super().action_tune()

@@ -6,15 +6,13 @@ from kvtop.app.screens.cluster import ClusterScreen, WatchedClusterScreen
 from kvtop.app.screens.dashboard import DashboardScreen
 from kvtop.app.screens.program import ProgramScreen
 from kvtop.widgets.interfaces import RunViewer
+lazy from kvtop.app.screens.machine import MachineScreen
 
 
 def new_dashboard(viewer: RunViewer) -> DashboardScreen:
     """Create the dashboard that suits the target: a machine, a cluster or a program."""
     info = viewer.state.info
     if info.is_machine:
-        # Imported here so that other runs start sooner.
-        from kvtop.app.screens.machine import MachineScreen
-
         return MachineScreen(viewer)
     if info.has_cluster:
         return WatchedClusterScreen(viewer) if info.watched else ClusterScreen(viewer)

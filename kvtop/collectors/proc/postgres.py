@@ -21,6 +21,7 @@ from kvtop.linux.sock_diag import Connection
 from kvtop.model.profile.request_labels import shorten_request
 from kvtop.util import redact
 from kvtop.util.sanitize import safe_text
+lazy from kvtop.symbols.elf import read_object
 
 _MAX_QUERY_LENGTH = 200
 MAX_RAW_QUERY_BYTES = 20 * _MAX_QUERY_LENGTH
@@ -200,8 +201,5 @@ def _backends(server_pid: int) -> list[_Backend]:
 
 @lru_cache(maxsize=32)
 def _find_variable(pid: int, executable: str, name: str) -> int | None:
-    # Imported only now, so that the runtime sampler's helper starts sooner.
-    from kvtop.symbols.elf import read_object
-
     variables = read_object(pid, executable, lambda elf: dict(elf.variables(name.encode())))
     return (variables or {}).get(name)

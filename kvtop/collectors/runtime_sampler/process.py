@@ -9,7 +9,7 @@ from contextlib import suppress
 from itertools import islice
 from math import inf
 from time import monotonic, thread_time
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from kvtop.collectors.runtime_sampler.helper_client import HelperClient
 from kvtop.collectors.runtime_sampler.protocol import WaitRow
@@ -19,9 +19,7 @@ from kvtop.linux.thread_probe import ThreadProbe, Wakeup
 from kvtop.model.runtimes import Runtime
 from kvtop.runtimes.interface import InconsistentReadError, LockOwners, Stack
 from kvtop.util.token_bucket import TokenBucket
-
-if TYPE_CHECKING:
-    from kvtop.collectors.runtime_sampler.stack_copies import StackCopies
+lazy from kvtop.collectors.runtime_sampler.stack_copies import StackCopies
 
 MAX_THREADS = 2000
 MAX_SECONDS_PER_IDLE_SAMPLE = 0.5

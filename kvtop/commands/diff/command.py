@@ -30,6 +30,7 @@ from kvtop.model.profile.statistics import DEFAULT_CONFIDENCE
 from kvtop.report.markdown import write_markdown_blocks
 from kvtop.report.text import MAX_WIDTH, stdout_width, write_text
 from kvtop.util.sanitize import safe_text
+lazy from kvtop.commands.diff.page import write_page
 
 _DEFAULT_ROWS = 15
 _MIN_CONFIDENCE_PERCENT = 50
@@ -236,8 +237,6 @@ def _render(
         case DiffFormat.JSON:
             return write_json(comparison, is_full, rows)
         case DiffFormat.HTML:
-            from kvtop.commands.diff.page import write_page  # Jinja2 is slow to import.
-
             return write_page(comparison, rows or _DEFAULT_ROWS, is_full)
         case DiffFormat.SVG:
             if not all(comparison.pair.whole_stacks):

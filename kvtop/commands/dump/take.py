@@ -30,6 +30,7 @@ from kvtop.runtimes.interface import Location
 from kvtop.symbols.gopclntab import is_go_program
 from kvtop.symbols.mapped_scripts import MAPPED_SCRIPTS
 from kvtop.symbols.source_permissions import NAMED_FILES
+lazy from kvtop.collectors.async_tasks import read_task_stacks, task_reader
 
 _MAX_SECONDS_PER_STEP = 10.0
 """Time limit for reading all stacks, and again for symbolizing them. Ten thousand threads take a
@@ -126,9 +127,6 @@ def _read_holders(processes: Sequence[ProcessThreads], sockets: Sockets, seconds
 def _read_tasks(process: ProcessThreads) -> list[SeenStack]:
     if not _may_have_tasks(process):
         return []
-    # Imported here so that programs without tasks are not delayed.
-    from kvtop.collectors.async_tasks import read_task_stacks, task_reader
-
     if (reader := task_reader(process.pid)) is None:
         return []
     stacks = read_task_stacks(process.pid, reader)

@@ -17,15 +17,18 @@ from kvtop.formats.read import OpenInput
 from kvtop.formats.recording.reader import Recording
 from kvtop.model.profile.scope import WHOLE_RUN
 from kvtop.report.text import print_blocks
+lazy from kvtop.cli.headless.printing import print_report
+lazy from kvtop.cli.report_input import report_input
+lazy from kvtop.report.compose import compose, summary_blocks
+lazy from kvtop.report.once.data import make_report, run_outcome
+lazy from kvtop.report.queries.function import function_blocks
+lazy from kvtop.report.queries.route import route_blocks
+lazy from kvtop.session.recorded import RecordedSession
 
 
 def print_profile(arguments: argparse.Namespace, opened: OpenInput | None) -> None:
     """Print the diagnosis and tables of a profile, from one host or many. Raises UsageError."""
     profile = load_input(arguments, is_for_report=True, opened=opened)
-    # Bad input is reported before these slow imports.
-    from kvtop.cli.report_input import report_input
-    from kvtop.report.compose import compose, summary_blocks
-
     reject_filters_of_recording(arguments, profile)
     source = report_input(arguments.file, profile)
     print_blocks(*summary_blocks(compose(source, arguments.title or "", with_flamegraphs=False)))
@@ -41,13 +44,6 @@ def print_recording(arguments: argparse.Namespace, purpose: str) -> None:
 
 
 async def _answer(recording: Recording, arguments: argparse.Namespace) -> None:
-    # Bad input is reported before these slow imports.
-    from kvtop.cli.headless.printing import print_report
-    from kvtop.report.once.data import make_report, run_outcome
-    from kvtop.report.queries.function import function_blocks
-    from kvtop.report.queries.route import route_blocks
-    from kvtop.session.recorded import RecordedSession
-
     config = Config(once=True, json=arguments.json, full=arguments.full, explain=arguments.explain)
     session = RecordedSession(config, recording)
     try:

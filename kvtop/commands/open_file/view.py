@@ -9,7 +9,6 @@ import os
 import sys
 from dataclasses import replace
 from math import inf
-from typing import TYPE_CHECKING
 
 from kvtop.cli.inputs import load_input
 from kvtop.cli.loader import is_directory, locate, open_recording
@@ -20,9 +19,10 @@ from kvtop.config.settings import Config, UsageError
 from kvtop.formats.read import STDIN, OpenInput
 from kvtop.model.profile.scope import WHOLE_RUN
 from kvtop.util.sanitize import safe_text
-
-if TYPE_CHECKING:
-    from kvtop.app.view_app import ViewApp
+lazy from kvtop.app.replay_app import ReplayApp
+lazy from kvtop.app.view_app import ViewApp
+lazy from kvtop.cli.start import show
+lazy from kvtop.session.replay import ReplaySession
 
 _MAX_SECONDS_OF_SHORT_RUN = 60.0
 """A recording up to this length is analyzed before the dashboard opens, which takes about a second.
@@ -35,11 +35,6 @@ def replay(arguments: argparse.Namespace, config: Config) -> int:
     recording = open_recording(location.name, "a replay")
     if not (sys.stdin.isatty() and sys.stderr.isatty()) or is_dumb_terminal():
         raise UsageError("a replay needs a terminal; without one, use --once or kvtop report.")
-    # Bad input is reported before these slow imports.
-    from kvtop.app.replay_app import ReplayApp
-    from kvtop.cli.start import show
-    from kvtop.session.replay import ReplaySession
-
     if is_directory(arguments.file) and not arguments.at:
         print(
             f"kvtop: replaying the newest recording, {safe_text(recording.path.name)}; "
@@ -70,8 +65,6 @@ def show_flamegraph(arguments: argparse.Namespace, config: Config, opened: OpenI
         reopen_stdin_as_terminal()
     elif not sys.stdin.isatty():
         raise UsageError("the UI needs a terminal on standard input, to read keys.")
-    from kvtop.app.view_app import ViewApp  # Report bad input before this slow import.
-
     # The many stacks and frames live as long as the UI: the garbage collector can skip them.
     gc.freeze()
     app = ViewApp(profile, config.output_dir, theme=config.theme)

@@ -31,6 +31,7 @@ from kvtop.targets.attach import AttachError
 from kvtop.util import redact
 from kvtop.util.formatting import plural
 from kvtop.util.sanitize import safe_text
+lazy from kvtop.session.selection import select_targets
 
 _DESCRIPTION = """\
 Run a command to its end, and print its counters. Without a target, count the
@@ -139,8 +140,6 @@ def _selected_pids(arguments: Namespace) -> tuple[int, ...]:
     given = {name: getattr(arguments, name) for name in _SELECTING_OPTIONS}
     if all(value is None for value in given.values()):
         return ()
-    from kvtop.session.selection import select_targets  # A command must not wait for this import.
-
     config = load(Namespace(**given), unused=[option.name for option in OPTIONS])
     selected = select_targets(require_services(config, arguments), _warn)
     return (*(target.pid for target in selected.targets), *selected.unprofiled_pids)

@@ -24,6 +24,11 @@ from kvtop.workload.node.limits import MAX_KEY_BYTES, SIZE_LIMITS
 from kvtop.workload.rpc.addresses import NodeAddress, read_addresses
 from kvtop.workload.rpc.kv_pb2 import Change
 from kvtop.workload.status import NodeReport
+lazy from kvtop.cli.file_guard import OutputFile, ProtectedKind, check_outputs
+lazy from kvtop.linux.output_files import replace_durably
+lazy from kvtop.report.blocks import Table, number_columns, text_columns
+lazy from kvtop.report.text import print_blocks
+lazy from kvtop.workload.storage.backup import write_backup
 
 Addresses = dict[int, NodeAddress]
 Responses = dict[int, NodeReport | BaseException]
@@ -197,10 +202,6 @@ async def _list_members(addresses: Addresses) -> int:
 
 
 async def _back_up(arguments: argparse.Namespace, addresses: Addresses) -> int:
-    from kvtop.cli.file_guard import OutputFile, ProtectedKind, check_outputs
-    from kvtop.linux.output_files import replace_durably
-    from kvtop.workload.storage.backup import write_backup
-
     inputs = [arguments.config] if arguments.config else []
     check_outputs([OutputFile("backup", arguments.file, ProtectedKind.BACKUP)], inputs)
     async with _clerk(arguments, addresses) as clerk:
@@ -319,9 +320,6 @@ def _successful(responses: Responses) -> list[NodeReport]:
 def _print_table(
     rows: list[list[str]], text_headings: Sequence[str], number_headings: Sequence[str] = ()
 ) -> None:
-    from kvtop.report.blocks import Table, number_columns, text_columns
-    from kvtop.report.text import print_blocks
-
     print_blocks(Table((*text_columns(*text_headings), *number_columns(*number_headings)), rows))
 
 

@@ -24,7 +24,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
 from math import inf
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from msgspec import Struct, field
 
@@ -78,10 +78,10 @@ from kvtop.targets.rules import find
 from kvtop.util.formatting import clock, span_text
 from kvtop.util.sanitize import safe_text
 from kvtop.util.signals import not_ignored
-
-if TYPE_CHECKING:
-    from kvtop.commands.watch.push.pusher import Pusher
-    from kvtop.fleet.prometheus.exporter import Exporter
+lazy from kvtop.cli.start import run_session
+lazy from kvtop.commands.watch.push.pusher import Pusher
+lazy from kvtop.fleet.prometheus.exporter import Exporter
+lazy from kvtop.session.selection import selection
 
 TAKES_TARGET = True
 TAKES_COMMAND = True
@@ -285,10 +285,6 @@ def _watch_service(config: Config, watch: Watch, exporter: Exporter | None) -> i
     A service that is selected by name, port, cgroup, container or unit is watched again after it
     restarts.
     """
-    # --list does not need these slow imports.
-    from kvtop.cli.start import run_session
-    from kvtop.session.selection import selection
-
     can_return = selection(config).is_rule or bool(config.services)
     backoff, exit_code, last_error = 0.0, None, ""
     while True:
@@ -331,8 +327,6 @@ def _restore_signal_handlers() -> None:
 
 def _wait_for_targets(config: Config) -> Config:
     """Wait until the targets run, and return ``config`` with its services resolved to PIDs."""
-    from kvtop.session.selection import selection
-
     last_error = ""
     while True:
         try:

@@ -24,6 +24,9 @@ from kvtop.linux.memfd import memfd_create
 from kvtop.linux.output_files import write_new_file
 from kvtop.linux.subprocesses import Child, lower_limit
 from kvtop.util.process import module_command
+lazy from kvtop.cli.report_input import open_input
+lazy from kvtop.report.compose import compose
+lazy from kvtop.report.html import write_html
 
 MAX_HEAP_MB = 400
 """Heap limit of the process that writes a report. The systemd unit allows 1 GB, shared with the
@@ -64,11 +67,6 @@ async def write_report(recording: Path, title: str, diagnosis: Diagnosis | None)
 
 def _main() -> str | None:
     """Write the report described on standard input. Return an error message, or None."""
-    # These take several MB, so only the child imports them.
-    from kvtop.cli.report_input import open_input
-    from kvtop.report.compose import compose
-    from kvtop.report.html import write_html
-
     heap_mb, recording, report, title, diagnosis = pickle.load(sys.stdin.buffer)
     lower_limit(resource.RLIMIT_DATA, heap_mb << 20)
     try:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import time
-from typing import TYPE_CHECKING
 
 from kvtop.collectors.cluster.disk_space import DiskSpaceCollector
 from kvtop.collectors.peers.collector import PeerCollector
@@ -12,9 +11,7 @@ from kvtop.collectors.peers.directory import PeerDirectory
 from kvtop.collectors.peers.members import ConnectedMembers
 from kvtop.model.state.run_state import RunState
 from kvtop.session.collectors.tasks import CollectorTasks
-
-if TYPE_CHECKING:
-    from kvtop.collectors.cluster.collector import ClusterCollector
+lazy from kvtop.collectors.cluster.collector import ClusterCollector
 
 
 class ClusterMonitors:

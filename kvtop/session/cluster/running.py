@@ -7,7 +7,6 @@ import os
 from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from kvtop.collectors.cluster.catalog import SHIPPED, path_of, runs_one_of, shipped_programs
 from kvtop.config.settings import Config, NoTargetError, UsageError
@@ -18,19 +17,22 @@ from kvtop.session.selection import selection
 from kvtop.targets.attach import user_name
 from kvtop.targets.rules import members_of
 from kvtop.util.formatting import listing
-
-if TYPE_CHECKING:
-    from kvtop.collectors.cluster.description import Description
-    from kvtop.collectors.cluster.member import Member
-    from kvtop.collectors.cluster.membership import Membership
+lazy from kvtop.collectors.cluster.certificates import (
+    FLAGS,
+    CertificateError,
+    Certificates,
+    read_token,
+)
+lazy from kvtop.collectors.cluster.description import Description, load_description
+lazy from kvtop.collectors.cluster.member import Member
+lazy from kvtop.collectors.cluster.membership import Membership
+lazy from kvtop.collectors.cluster.pages import DeniedError, NoRoleError
+lazy from kvtop.util.http_client import NoResponseError, NotTlsError, TlsError
+lazy from kvtop.workload.supervisor.cluster_config import ConfigError
 
 
 def read_description(cluster: str, start_in: Path | None = None) -> Description:
     """Load the store description that ``--cluster`` names. Raises UsageError."""
-    # Imported late, because most targets are not clusters.
-    from kvtop.collectors.cluster.description import load_description
-    from kvtop.workload.supervisor.cluster_config import ConfigError
-
     try:
         return load_description(path_of(cluster), start_in)
     except ConfigError as error:
@@ -62,8 +64,6 @@ async def find_cluster(config: Config) -> Membership | None:
     selected, names = await asyncio.to_thread(_candidates, config)
     if not names:
         return None
-    from kvtop.collectors.cluster.certificates import CertificateError
-
     failures = []
     for name in names:
         try:
@@ -136,9 +136,6 @@ async def _contact(
     description: Description, selected: Sequence[int], config: Config
 ) -> tuple[Membership, list[Member]]:
     """Contact a cluster. Return its membership, and every possible member that was tried."""
-    from kvtop.collectors.cluster.certificates import Certificates, read_token
-    from kvtop.collectors.cluster.membership import Membership
-
     certificates = Certificates(config.cacert, config.cert, config.key)
     if description.path == path_of("etcd"):
         certificates = certificates.or_else_etcdctls(os.environ)
@@ -186,9 +183,6 @@ def _check_one_owner(pids: Sequence[int], config: Config) -> None:
 
 
 def _check_certificates(tried: Sequence[Member]) -> None:
-    from kvtop.collectors.cluster.certificates import FLAGS
-    from kvtop.util.http_client import TlsError
-
     refusals = [member.error for member in tried if isinstance(member.error, TlsError)]
     if refusals and not any(member.figures for member in tried):
         raise UsageError(f"{refusals[0]}: give {FLAGS} as for the store's own client.")
@@ -220,10 +214,6 @@ def _check_one_cluster(membership: Membership) -> None:
 
 
 def _nothing_found(membership: Membership, tried: Sequence[Member], config: Config) -> UsageError:
-    from kvtop.collectors.cluster.certificates import FLAGS
-    from kvtop.collectors.cluster.pages import DeniedError, NoRoleError
-    from kvtop.util.http_client import NoResponseError, NotTlsError
-
     description = membership.description
     if not tried:
         programs = " or ".join(description.settings.programs)

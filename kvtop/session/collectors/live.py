@@ -6,7 +6,6 @@ import asyncio
 import time
 from collections.abc import Callable, Collection
 from functools import partial
-from typing import TYPE_CHECKING
 
 from kvtop.collectors.peers.directory import PeerDirectory
 from kvtop.collectors.perf.errors import PerfSupport
@@ -38,9 +37,14 @@ from kvtop.session.collectors.tracing import Tracing
 from kvtop.session.plan import CollectorPlan
 from kvtop.session.staleness import StaleWatch
 from kvtop.util.async_tasks import set_within
-
-if TYPE_CHECKING:
-    from kvtop.model.profile.listing import Listing
+lazy from kvtop.collectors.perf.annotate.perf_data import AnnotateError, SampleRange
+lazy from kvtop.collectors.perf.annotate.runtime_lines import (
+    SAMPLER_IS_OFF,
+    function_source,
+    with_samples_of,
+)
+lazy from kvtop.model.profile.hotspots import pids_with_function
+lazy from kvtop.model.profile.listing import Listing
 
 
 class LiveCollectors(Collectors):
@@ -239,13 +243,6 @@ class LiveCollectors(Collectors):
 
     async def annotate(self, frame: Frame, start: float, end: float, label: str | None) -> Listing:
         """Return a function's source or instructions, with the samples of a time range."""
-        from kvtop.collectors.perf.annotate.perf_data import AnnotateError, SampleRange
-        from kvtop.collectors.perf.annotate.runtime_lines import (
-            SAMPLER_IS_OFF,
-            function_source,
-            with_samples_of,
-        )
-
         span = SampleRange(start, end, _pids_to_annotate(self._state, frame, start, end, label))
         # A function that did not run within the span still has its source shown.
         readers = span.pids or self.processes.sources.readers_of(frame.file)
@@ -278,8 +275,6 @@ def _pids_to_annotate(
 ) -> frozenset[int] | None:
     """Return the processes whose samples make up a function's annotation; None means all."""
     if frame.is_script:
-        from kvtop.model.profile.hotspots import pids_with_function
-
         return pids_with_function((state.ring, state.runtime_samples), frame, start, end, label)
     if label is None:
         return None

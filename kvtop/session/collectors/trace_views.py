@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
 
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.config.settings import Config
@@ -15,10 +14,11 @@ from kvtop.session.collectors.perf import PerfCollectors
 from kvtop.session.collectors.tasks import CollectorTasks
 from kvtop.session.jobs import OnDemand
 from kvtop.util.async_tasks import set_within
-
-if TYPE_CHECKING:
-    from kvtop.collectors.trace.base import TraceCollector
-    from kvtop.collectors.trace.memory import MemoryAccesses
+lazy from kvtop.collectors.trace.base import TraceCollector
+lazy from kvtop.collectors.trace.block_io import BlockIo
+lazy from kvtop.collectors.trace.locks import Locks
+lazy from kvtop.collectors.trace.memory import MemoryAccesses
+lazy from kvtop.collectors.trace.syscalls import Syscalls
 
 
 class TraceViews:
@@ -94,12 +94,6 @@ class TraceViews:
     def _make_trace_collector(
         self, tool: TraceView, record: PerfRecord
     ) -> TraceCollector | MemoryAccesses:
-        # Imported when one is opened, so that --attach has data sooner.
-        from kvtop.collectors.trace.block_io import BlockIo
-        from kvtop.collectors.trace.locks import Locks
-        from kvtop.collectors.trace.memory import MemoryAccesses
-        from kvtop.collectors.trace.syscalls import Syscalls
-
         pids = self._state.target_pids
         if tool is TraceView.LOCKS:
             graph = self._call_graph(record)

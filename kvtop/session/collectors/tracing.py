@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
 
 from kvtop.collectors.peers.directory import PeerDirectory
 from kvtop.collectors.source_code import SourceCollector
@@ -12,11 +11,9 @@ from kvtop.config.settings import Config
 from kvtop.model.events import Health
 from kvtop.model.state.run_state import RunState
 from kvtop.session.collectors.tasks import CollectorTasks
-
-if TYPE_CHECKING:
-    from kvtop.collectors.bpf.collector import BpfCollector
-    from kvtop.session.upstreams import UpstreamProfiler
-    from kvtop.targets.services import ForeignProcesses
+lazy from kvtop.collectors.bpf.collector import BpfCollector
+lazy from kvtop.session.upstreams import UpstreamProfiler
+lazy from kvtop.targets.services import ForeignProcesses
 
 
 class Tracing:
@@ -55,9 +52,6 @@ class Tracing:
         ``unprofiled_pids`` are the processes beyond the limit on targets, whose requests are still
         counted. The requests of ``foreign_pids``, which belong to other users, are not.
         """
-        # Imported only now, so that perf starts sooner.
-        from kvtop.collectors.bpf.collector import BpfCollector
-
         config, targets = self._config, tuple(self._state.targets.values())
         if requests and (config.no_bpf or config.no_requests):
             option = "--no-bpf" if config.no_bpf else "--no-requests"
@@ -79,8 +73,6 @@ class Tracing:
         self._task = self._tasks.launch(self.tracer)
 
     def _profile_upstreams(self, pids: Sequence[int]) -> None:
-        from kvtop.session.upstreams import UpstreamProfiler
-
         # A peer may be a target already.
         pids = [pid for pid in pids if pid not in self._state.target_pids]
         if not pids:

@@ -13,6 +13,7 @@ from msgspec import Struct
 from rich import get_console
 from rich.style import Style
 from rich.text import Text
+lazy from rich.syntax import ANSISyntaxTheme, Syntax
 
 from kvtop.widgets.toolkit.line import Piece
 
@@ -78,8 +79,6 @@ def highlight_lines(
     """
     if sum(map(len, lines)) > MAX_HIGHLIGHTED_CHARACTERS:
         return [[(line, Style.null())] for line in lines]
-    from rich.syntax import ANSISyntaxTheme, Syntax  # imports Pygments
-
     # Without the code as a second argument, guess_lexer loads one lexer instead of all of them.
     lexer = "cpp" if PurePath(filename).suffix in _CPP_SUFFIXES else Syntax.guess_lexer(filename)
     styles = {token: _style(color, dark, ansi) for token, color in _TOKEN_COLORS.items()}

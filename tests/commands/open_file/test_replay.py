@@ -349,7 +349,7 @@ def test_a_recording_plays_only_if_a_start_is_given(
         "kvtop.commands.open_file.view.sys", SimpleNamespace(stdin=terminal, stderr=terminal)
     )
     monkeypatch.setenv("TERM", "xterm")
-    monkeypatch.setattr("kvtop.cli.start.show", show)
+    monkeypatch.setattr("kvtop.commands.open_file.view.show", show)
 
     assert main([str(file), *options]) == 0
     assert playing == [is_playing]

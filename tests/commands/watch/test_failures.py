@@ -12,7 +12,7 @@ from typing import NoReturn
 
 import pytest
 
-from kvtop.cli import metrics, start
+from kvtop.cli import metrics
 from kvtop.cli.main import main
 from kvtop.cli.streams import lossy_output
 from kvtop.commands.watch import command as watch
@@ -139,7 +139,7 @@ def test_a_session_that_fails_starts_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     sessions = iter([fail, lambda: 143])
-    monkeypatch.setattr(start, "run_session", lambda *_: next(sessions)())
+    monkeypatch.setattr(watch, "run_session", lambda *_: next(sessions)())
     monkeypatch.setattr(watch, "_wait_for_targets", lambda targets: None)
     monkeypatch.setattr(watch, "_MAX_BACKOFF_SECONDS", 0)
 

@@ -23,6 +23,7 @@ from kvtop.model.events import CRASH_STACKS, CrashFrame, CrashStack, Emit, Healt
 from kvtop.util.async_tasks import cancel, first_completed, set_within
 from kvtop.util.process import signal_name
 from kvtop.util.token_bucket import TokenBucket
+lazy from kvtop.collectors.perf.crashes.frames import crash_frames
 
 _MAX_WAITING = 32
 _POLL_SECONDS = 0.1
@@ -161,8 +162,6 @@ class CrashStacks(StatusReporter):
         return mappings.at(fatal.pid, fatal.time_ns)
 
     async def _stack_of(self, fatal: FatalSignal, mappings: list[MmapRecord]) -> CrashStack:
-        from kvtop.collectors.perf.crashes.frames import crash_frames
-
         frames: tuple[CrashFrame, ...] = ()
         with suppress(OSError):  # This includes TimeoutError.
             frames = await crash_frames(

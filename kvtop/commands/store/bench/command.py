@@ -20,6 +20,8 @@ from kvtop.util.process import module_command
 from kvtop.util.sanitize import safe_text
 from kvtop.workload.clerk.stress_worker import StressFailed
 from kvtop.workload.supervisor.temporary_cluster import ClusterError
+lazy from kvtop.commands.store.bench import results
+lazy from kvtop.commands.store.bench.runner import measure
 
 TAKES_COMMAND = True  # The arguments after -- are passed to pyperf.
 _DESCRIPTION = """\
@@ -58,10 +60,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace, suite: Suite = CLUSTER) -> int:
     """Measure, profile and compare; return the exit code. Raises UsageError."""
-    # --help must not wait for pyperf.
-    from kvtop.commands.store.bench import results
-    from kvtop.commands.store.bench.runner import measure
-
     if arguments.fail_on is not None and arguments.baseline is None:
         raise UsageError("--fail-on needs --baseline FILE.")
     names = select_benchmarks(arguments.names, list(suite.benchmarks))

@@ -7,15 +7,15 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from kvtop.collectors.perf.events import single_events
 from kvtop.config.settings import Config, UsageError
 from kvtop.config.values import InvalidValue, duration, storage_size
 from kvtop.model.events import event_name, is_cpu_time
-
-if TYPE_CHECKING:
-    from kvtop.commands.watch.push.pusher import Pusher
+lazy from kvtop.commands.watch.push.pusher import Pusher
+lazy from kvtop.commands.watch.push.spool import Spool
+lazy from kvtop.fleet.clickhouse.address import parse_destination
+lazy from kvtop.fleet.clickhouse.client import PASSWORD_VARIABLE, Login
 
 SPOOL_DIRECTORY = "spool"
 _MIN_INTERVAL_SECONDS, _MAX_INTERVAL_SECONDS = 1, 300
@@ -62,12 +62,6 @@ def pushing(
     if arguments.push is None:
         yield None
         return
-    # Only --push needs these, and they are slow to import.
-    from kvtop.commands.watch.push.pusher import Pusher
-    from kvtop.commands.watch.push.spool import Spool
-    from kvtop.fleet.clickhouse.address import parse_destination
-    from kvtop.fleet.clickhouse.client import PASSWORD_VARIABLE, Login
-
     destination = parse_destination(arguments.push)
     _reject_unpushable(config)
     credentials = Login.from_environment()
