@@ -21,9 +21,8 @@ MAX_EVENTS = 1024
 """The length of the event array that libuv's uv__io_poll passes to epoll."""
 _IS_ARM = os.uname().machine == "aarch64"
 _EVENT_BYTES = 16 if _IS_ARM else 12
-_MAX_BYTES_OF_UV_RUN = 1200
-"""Upper bound on the size of uv_run's machine code. It is 1,000 bytes in Debian 13, and just under
-this bound in Node.js 20's own build."""
+_MAX_BYTES_OF_UV_RUN = 16 << 10
+"""Bounds the work for a forged symbol. The real function has 1 to 2 KiB."""
 _MAX_BYTES_OF_OTHER_VARIABLES = 4096
 """Bytes above the event array to search for uv__io_poll's return address. This must cover the
 function's other local variables, which include a 3 KiB array since libuv 1.45.
@@ -55,20 +54,19 @@ class EventArrays:
     In each method, ``stack`` is a copy that begins at address ``start``.
     """
 
-    def __init__(self, uv_run: int, read: Callable[[int, int], bytes]) -> None:
-        """Create a tracker, given the address of libuv's ``uv_run`` function (0 if unknown).
+    def __init__(self, uv_run: range, read: Callable[[int, int], bytes]) -> None:
+        """Create a tracker, given the addresses of libuv's ``uv_run`` function (empty if unknown).
 
         ``read(address, size)`` reads the process's code.
         """
-        self._uv_run = uv_run
-        self._code = range(uv_run, uv_run + _MAX_BYTES_OF_UV_RUN)
-        self._poll_sizes = dict(_calls_of_poll(uv_run, read)) if uv_run and not _IS_ARM else {}
+        self._code = uv_run[:_MAX_BYTES_OF_UV_RUN]
+        self._poll_sizes = {} if _IS_ARM else dict(_calls_of_poll(self._code, read))
         self._frames = BoundedDict[int, _PollFrame](_MAX_THREADS)
 
     def note_epoll(self, tid: int, start: int, stack: bytes, events: int) -> None:
         """Remember the address of the event array that a thread is passing to epoll."""
         # AArch64 keeps a return address below the variables, where the next call may not reach it.
-        if _IS_ARM or not self._uv_run:
+        if _IS_ARM or not self._code:
             return
         known = self._frames.get(tid)
         if known is not None and known.events == events and _is_present(known, start, stack):
@@ -104,13 +102,13 @@ class EventArrays:
         return stack
 
 
-def _calls_of_poll(uv_run: int, read: Callable[[int, int], bytes]) -> Iterator[tuple[int, int]]:
+def _calls_of_poll(uv_run: range, read: Callable[[int, int], bytes]) -> Iterator[tuple[int, int]]:
     """Yield (return address, bytes of the callee's frame) for uv_run's calls of uv__io_poll.
 
     The function has no symbol in a stripped libuv. It is the callee with room for the event array.
     """
-    for call in _CALL.finditer(read(uv_run, _MAX_BYTES_OF_UV_RUN)):
-        return_address = uv_run + call.start() + _CALL_BYTES
+    for call in _CALL.finditer(read(uv_run.start, len(uv_run))):
+        return_address = uv_run.start + call.start() + _CALL_BYTES
         prologue = read(return_address + _signed(call[1]), _PROLOGUE_BYTES)
         sizes = [_signed(operand) for operand in _RESERVATION.findall(prologue)]
         if sizes and sizes[0] < 0:  # The next one is the step of the probing loop.

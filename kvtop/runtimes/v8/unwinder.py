@@ -104,8 +104,8 @@ class V8Unwinder:
     and line 0 means that the line is unknown.
     """
 
-    def __init__(self, memory: Memory, constants: dict[str, int], uv_run: int = 0) -> None:
-        """Create an unwinder. ``uv_run`` is the address of libuv's event loop function, or 0."""
+    def __init__(self, memory: Memory, constants: dict[str, int], uv_run: range = range(0)) -> None:
+        """Create an unwinder. ``uv_run`` has the addresses of libuv's event loop function."""
         self._memory = memory
         self._event_arrays = EventArrays(uv_run, memory.at)
         self._heap = Heap(memory, constants)
@@ -393,5 +393,5 @@ def _constant_name(symbol: str) -> str:
 def attach(program: LoadedProgram) -> V8Unwinder:
     """Return an unwinder for a Node.js process. Raises UnsupportedRuntimeError."""
     constants, libuv = debugger_constants(program), program.exporter_of("uv_run")
-    uv_run = None if libuv is None else libuv.address_of("uv_run")
-    return V8Unwinder(program.memory, constants, uv_run or 0)
+    uv_run = range(0) if libuv is None else libuv.extent_of("uv_run")
+    return V8Unwinder(program.memory, constants, uv_run)
