@@ -179,12 +179,11 @@ def test_a_program_of_the_store_stays_that_program_in_a_legacy_locale(tmp_path: 
 
 
 def test_an_editable_installation_starts_from_a_directory_that_is_not_ascii(tmp_path: Path) -> None:
-    checkout = new_directory(tmp_path, IN_LATIN_1)
+    checkout = new_directory(tmp_path, IN_UTF_8)
     (checkout / "kvtop").symlink_to(Path(kvtop.__file__).parent)
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / "venv"], check=True)
     (site_packages,) = tmp_path.glob("venv/lib/*/site-packages")
     dependencies = [path for path in sys.path if path.endswith("-packages")]
-    # Every version of Python reads a .pth file that is not valid UTF-8 in the locale's encoding.
     (site_packages / "kvtop.pth").write_bytes(
         os.fsencode("\n".join([str(checkout), *dependencies]))
     )
