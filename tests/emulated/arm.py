@@ -117,6 +117,14 @@ def test_node_has_functions_and_lines(work: Path) -> None:
     assert ("compute", line_with("program.js", "computes")) in places(report["wall_time"])
 
 
+def test_libuv_is_not_charged_to_a_finished_timer(work: Path) -> None:
+    profile(work, start("target", "cat /dev/zero | node reader.js"))
+
+    outermost = {stack.split(";")[1] for stack in stacks(work, RuntimeSampleBatch).splitlines()}
+    assert "onStreamRead" in outermost
+    assert not outermost & {"Readable.removeListener", "listOnTimeout", "processTimers", "finished"}
+
+
 def test_go_has_whole_stacks(work: Path) -> None:
     build_go(work, PROGRAMS / "program.go")
 

@@ -5,6 +5,8 @@ callbacks run at the same stack depth, so their old frames stay there and would 
 callers of each request. The array's address is learned when a thread calls epoll. The array is
 present whenever the return address into uv_run above it is unchanged. Until a thread has been seen
 in epoll, uv_run's machine code tells which of its calls is the one with so large a frame.
+
+On AArch64 all code keeps frame pointers, so their chain shows the frame that uv_run has called.
 """
 
 from __future__ import annotations
@@ -28,6 +30,9 @@ _MAX_BYTES_OF_OTHER_VARIABLES = 4096
 function's other local variables, which include a 3 KiB array since libuv 1.45.
 """
 _MAX_THREADS = 256
+_ADDRESS_MASK = (1 << 48) - 1
+"""Strips the signature of pointer authentication from a return address on AArch64."""
+_FRAME_RECORD_BYTES = 2 * WORD_BYTES  # the caller's frame pointer, and the return address
 _PROLOGUE_BYTES = 64
 _CALL = re.compile(rb"\xe8(?=(.{4}))", re.DOTALL)
 _CALL_BYTES = 5
@@ -77,11 +82,13 @@ class EventArrays:
         if in_uv_run := {place: word for place, word in words.items() if word in self._code}:
             self._frames[tid] = _PollFrame(events, in_uv_run)
 
-    def erased(self, tid: int, start: int, stack: bytes) -> bytes:
+    def erased(self, tid: int, start: int, stack: bytes, frame_pointer: int = 0) -> bytes:
         """Return the stack copy with the epoll event array and the variables above it zeroed.
 
         The copy is returned unchanged if it is not known to contain the array.
         """
+        if _IS_ARM:
+            return self._without_callee_of_uv_run(start, stack, frame_pointer)
         frame = self._frames.get(tid)
         if frame is None:
             return self._without_outermost_poll(stack)
@@ -89,6 +96,15 @@ class EventArrays:
             return stack
         first, last = frame.events - start, min(frame.return_addresses) - start
         return stack[:first] + bytes(last - first) + stack[last:]
+
+    def _without_callee_of_uv_run(self, start: int, stack: bytes, record: int) -> bytes:
+        # Clang puts a function's variables below its frame record, and GCC above it.
+        first = 0
+        while record < (outer := _word_at(record, start, stack)) < start + len(stack):
+            if _word_at(record + WORD_BYTES, start, stack) & _ADDRESS_MASK in self._code:
+                return stack[:first].ljust(outer - start, b"\0") + stack[outer - start :]
+            first, record = record - start + _FRAME_RECORD_BYTES, outer
+        return stack
 
     def _without_outermost_poll(self, stack: bytes) -> bytes:
         for return_address, size in self._poll_sizes.items():

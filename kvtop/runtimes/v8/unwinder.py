@@ -143,7 +143,7 @@ class V8Unwinder:
         # A builtin without a frame has its return address in a register, or on top of the stack.
         return_address = copy.link_register or int.from_bytes(copy.stack[:WORD_BYTES], "little")
         addresses = copy.program_counter, return_address
-        stack = self._event_arrays.erased(tid, copy.stack_pointer, copy.stack)
+        stack = self._event_arrays.erased(tid, copy.stack_pointer, copy.stack, copy.frame_pointer)
         return self._stack(copy.stack_pointer, frame_pointer, stack, addresses)
 
     def blocked_stack(self, tid: int, call: BlockedCall) -> Stack:
