@@ -70,7 +70,7 @@ async def test_a_command_waits_for_a_slow_perf(
         await until(lambda: sum(native_profile(session.state).counts.values()) > 50)
         assert session.state.health("perf_record").health is Health.OK
         # perf has recorded all of the program's mappings, or these symbols would be missing.
-        await until(lambda: {"getppid", "Py_RunMain"} & symbols_of(session))
+        await until(lambda: {"getppid", "Py_RunMain", "Py_BytesMain"} & symbols_of(session))
         assert "[unknown]" not in symbols_of(session)
         if TRACEPOINTS.works:
             session.collectors.follow_tool(TraceView.SYSCALLS)

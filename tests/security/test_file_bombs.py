@@ -118,14 +118,14 @@ def test_the_budget_grows_with_an_honest_file(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_no_limits_reads_a_file_that_expands_too_much() -> None:
-    line = b"main;" + b"f" * 1000 + b" 1\n"
-    data = gzip.compress(line * 20_000)
+    line = b"main;" + b"f" * 10_000 + b" 1\n"
+    data = gzip.compress(line * 2000)
 
     refused = run_kvtop("flame", "--format", "folded", stdin=data)
     trusted = run_kvtop("flame", "--format", "folded", "--no-limits", stdin=data)
 
     assert "--no-limits" in refused.stderr
-    assert trusted.stdout.endswith(" 20000\n")
+    assert trusted.stdout.endswith(" 2000\n")
 
 
 def test_an_absurd_line_number_never_reaches_the_source_view(tmp_path: Path) -> None:
