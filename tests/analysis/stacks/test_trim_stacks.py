@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from hypothesis import given
 
-from kvtop.analysis.stacks.trim_stacks import trim_stacks
+from kvtop.analysis.stacks.trim_stacks import is_hidden, trim_stacks
 from kvtop.model.profile.categories import Category, category
 from kvtop.model.profile.frames import KERNEL_OBJECT, Frame, make_frame, managed_frame
 from kvtop.model.profile.stacks import StackTable
@@ -158,3 +158,8 @@ def test_unnamed_code_of_libc_that_starts_a_thread_gets_no_row(
     (shown,) = trim_stacks(table, {stack: 1})
 
     assert [table.frame(frame_id).symbol for frame_id in table.frames(shown)] == names
+
+
+def test_a_helper_of_cpython_is_hidden_in_a_build_with_link_time_optimization() -> None:
+    assert is_hidden(make_frame("long_dealloc.lto_priv.0", "/usr/bin/python3.15"))
+    assert not is_hidden(make_frame("builtin_sum.lto_priv.0", "/usr/bin/python3.15"))

@@ -29,6 +29,8 @@ PYTHON_SO = "/root/lib/libpython3.13.so.1.0"
         ("py_trampoline_evaluator", PYTHON_SO, FrameKind.INTERPRETER),
         ("PyObject_Vectorcall", "/opt/app/embeds-python", FrameKind.INTERPRETER),
         ("cfunction_vectorcall_FASTCALL_KEYWORDS", PYTHON_SO, FrameKind.INTERPRETER),
+        ("_Py_BuiltinCallFastWithKeywords_StackRef", PYTHON_SO, FrameKind.INTERPRETER),
+        ("_Py_VectorCall_StackRefSteal.cold", PYTHON_SO, FrameKind.INTERPRETER),
         ("_TAIL_CALL_LOAD_ATTR_SLOT", "/usr/bin/python3.14", FrameKind.INTERPRETER),
         ("[unknown 0x5a3b10]", "/usr/bin/python3.13", FrameKind.INTERPRETER),
         ("[unknown]", PYTHON_SO, FrameKind.INTERPRETER),
