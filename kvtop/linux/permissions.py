@@ -72,8 +72,6 @@ def largest_buffer(limit: int, cpus: int, page_size: int) -> int:
     per-user allowance (perf_event_mlock_kb) is not added, because the user's other perf processes
     may need it.
     """
-    if limit == resource.RLIM_INFINITY:
-        return PREFERRED_BUFFER_BYTES
     available = limit // cpus - page_size
     if available <= 0:
         return 0

@@ -88,9 +88,8 @@ def adopt_orphans() -> None:
 def raise_open_file_limit(wanted: int) -> int:
     """Raise RLIMIT_NOFILE toward ``wanted``, and return the new limit, capped at ``wanted``."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if hard != resource.RLIM_INFINITY:
-        wanted = min(wanted, hard)
-    if soft == resource.RLIM_INFINITY or soft >= wanted:
+    wanted = min(wanted, hard)
+    if soft >= wanted:
         return wanted
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
@@ -100,11 +99,9 @@ def raise_open_file_limit(wanted: int) -> int:
 
 
 def start_thread(name: str, run: Callable[..., object], *arguments: object) -> threading.Thread:
-    """Start a daemon thread, and give the kernel its name so that perf and ps show it."""
+    """Start a daemon thread. perf and ps show its name."""
     thread = threading.Thread(target=run, args=arguments, name=name, daemon=True)
     thread.start()
-    with suppress(OSError):
-        Path(f"/proc/self/task/{thread.native_id}/comm").write_text(name)
     return thread
 
 

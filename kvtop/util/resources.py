@@ -60,7 +60,9 @@ def guard_thread_starts() -> None:
     import mmap
     import threading
 
-    stack_bytes = max(resource.getrlimit(resource.RLIMIT_STACK)[0], _MIN_THREAD_STACK_BYTES)
+    stack_bytes, _ = resource.getrlimit(resource.RLIMIT_STACK)
+    if not _MIN_THREAD_STACK_BYTES <= stack_bytes < resource.RLIM_INFINITY:
+        stack_bytes = _MIN_THREAD_STACK_BYTES
     start = threading.Thread.start
 
     def start_if_it_fits(thread: threading.Thread) -> None:

@@ -90,6 +90,12 @@ def test_a_limit_that_is_too_low_is_named(limit: str, attach: list[str]) -> None
     assert_refused(result, f"ulimit {limit.split()[0]}")
 
 
+def test_threads_start_with_an_unlimited_stack_under_a_limit_on_memory(attach: list[str]) -> None:
+    result = run_after("ulimit -s unlimited -v 8000000", *KVTOP, *attach)
+
+    assert result.returncode == 0, result.stderr
+
+
 @pytest.mark.parametrize("limit", ["-v 150000", "-d 80000", "-t 1"])
 def test_a_limit_that_stops_the_reading_of_a_file_is_named(limit: str) -> None:
     stacks = "seq -f 'main;work%.0f 1' inf"

@@ -100,7 +100,7 @@ async def test_a_node_recovers_from_running_out_of_memory(tmp_path: Path) -> Non
     async with _node(tmp_path) as (port, resp, pid):
         pages = int(Path(f"/proc/{pid}/statm").read_text().split()[0])  # noqa: ASYNC240
         limit = pages * resource.getpagesize() + (8 << 20)
-        resource.prlimit(pid, resource.RLIMIT_AS, (limit, -1))
+        resource.prlimit(pid, resource.RLIMIT_AS, (limit, resource.RLIM_INFINITY))
         async with redis.asyncio.Redis(port=resp, protocol=2) as client:
             with pytest.raises(redis.RedisError):
                 for number in range(10_000):
@@ -108,7 +108,7 @@ async def test_a_node_recovers_from_running_out_of_memory(tmp_path: Path) -> Non
                     for key in range(1000):
                         pipeline.set(f"{number}-{key}", "")
                     await pipeline.execute()
-        resource.prlimit(pid, resource.RLIMIT_AS, (-1, -1))
+        resource.prlimit(pid, resource.RLIMIT_AS, (resource.RLIM_INFINITY,) * 2)
         cluster = Cluster({0: NodeAddress("127.0.0.1", port)})
         await Clerk(cluster, deadline=PATIENCE).put(b"a", b"1")
         await cluster.close()

@@ -60,8 +60,7 @@ def _load_libraries() -> None:
 def _confine(credentials: Credentials, max_heap_bytes: int) -> None:
     # The soft limit is ignored: it may be kvtop's own budget for a small perf.data.
     _, hard_limit = resource.getrlimit(resource.RLIMIT_DATA)
-    if hard_limit != resource.RLIM_INFINITY:
-        max_heap_bytes = min(max_heap_bytes, hard_limit)
+    max_heap_bytes = min(max_heap_bytes, hard_limit)
     resource.setrlimit(resource.RLIMIT_DATA, (max_heap_bytes, max_heap_bytes))
     with suppress(OSError), Path("/proc/self/oom_score_adj").open("r+") as adjustment:
         adjustment.write(_FIRST_TO_BE_KILLED)

@@ -47,3 +47,11 @@ def test_a_limit_on_the_address_space_leaves_what_is_not_mapped_yet() -> None:
 
     assert 0 < headrooms[MemoryLimit.ADDRESS_SPACE] < limit
     assert headrooms[MemoryLimit.HOST] > 0
+
+
+@pytest.mark.live
+def test_an_unlimited_address_space_is_no_limit() -> None:
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
+        resource.prlimit(process.pid, resource.RLIMIT_AS, (resource.RLIM_INFINITY,) * 2)
+
+        assert MemoryLimit.ADDRESS_SPACE not in memory_headrooms(process.pid)
