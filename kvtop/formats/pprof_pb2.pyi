@@ -74,7 +74,7 @@ class Mapping(_message.Message):
     id: int
     filename: int
     has_functions: bool
-    def __init__(self, id: _Optional[int] = ..., filename: _Optional[int] = ..., has_functions: bool = ...) -> None: ...
+    def __init__(self, id: _Optional[int] = ..., filename: _Optional[int] = ..., has_functions: _Optional[bool] = ...) -> None: ...
 
 class Location(_message.Message):
     __slots__ = ("id", "mapping_id", "line")

@@ -106,7 +106,7 @@ class Result(_message.Message):
     more: bool
     client: int
     status: Status
-    def __init__(self, value: _Optional[bytes] = ..., leader: _Optional[int] = ..., message: _Optional[str] = ..., number: _Optional[int] = ..., pairs: _Optional[_Iterable[_Union[Pair, _Mapping]]] = ..., more: bool = ..., client: _Optional[int] = ..., status: _Optional[_Union[Status, str]] = ...) -> None: ...
+    def __init__(self, value: _Optional[bytes] = ..., leader: _Optional[int] = ..., message: _Optional[str] = ..., number: _Optional[int] = ..., pairs: _Optional[_Iterable[_Union[Pair, _Mapping]]] = ..., more: _Optional[bool] = ..., client: _Optional[int] = ..., status: _Optional[_Union[Status, str]] = ...) -> None: ...
 
 class Pair(_message.Message):
     __slots__ = ("key", "value")
