@@ -8,6 +8,7 @@ import asyncio
 import socket
 import sys
 
+IPPROTO_MPTCP = 262  # Some Pythons lack the constant.
 WORK_SECONDS, BATCH_SECONDS = 0.03, 0.25
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n"
 CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n"
@@ -54,7 +55,7 @@ def listen(address: str) -> socket.socket:
     if not address.isdigit():
         return socket.create_server(address, family=socket.AF_UNIX)
     try:
-        listener = socket.socket(proto=socket.IPPROTO_MPTCP)
+        listener = socket.socket(proto=IPPROTO_MPTCP)
     except OSError:
         listener = socket.socket()
     listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

@@ -25,6 +25,7 @@ from kvtop.model.events import Outcomes
 from kvtop.workload.supervisor.plan import free_ports
 from tests.collectors.helpers import processes, read_line, send_line
 from tests.collectors.requests import clients, real_servers
+from tests.collectors.requests.batch_server import IPPROTO_MPTCP
 from tests.collectors.requests.live import with_both_hooks
 from tests.diagnosis.scenario import Scenario
 from tests.environment import Feature, needs, needs_bpf, needs_tool, succeeds
@@ -140,7 +141,7 @@ def test_http1(path: str, use_socket_hooks: bool) -> None:
 @pytest.mark.parametrize("path", ["/healthy", "/nagle", "/late", "/dropped"])
 def test_http1_over_multipath_tcp(path: str, use_socket_hooks: bool) -> None:
     [port] = free_ports(1)
-    with http_server(port) as pid, asking(clients.Http, port, path, socket.IPPROTO_MPTCP) as asks:
+    with http_server(port) as pid, asking(clients.Http, port, path, IPPROTO_MPTCP) as asks:
         assert_agreement(*measure(pid, asks, use_socket_hooks), fails=path in HTTP_FAILURES)
 
 
