@@ -170,7 +170,7 @@ def test_the_commands_of_the_guide_work_after_make_install(tmp_path: Path) -> No
     make("install", prefix)
     assert {path.name for path in (prefix / "bin").iterdir()} == COMMANDS
     assert (prefix / "share/man/man1/kvtop.1").is_file()
-    assert len(list(prefix.glob("share/kvtop/schemas/*.json"))) == 3
+    assert len(list(prefix.glob("share/kvtop/schemas/*.json"))) == 4
     copy_test_conf(prefix)
     shell = Shell(prefix)
 
