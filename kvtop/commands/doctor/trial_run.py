@@ -66,9 +66,6 @@ def _environment_without_settings() -> dict[str, str]:
 
 def judge_profile(check: Check, profile: dict[str, Any]) -> Check:
     """Return the result of the check, given the profile in the trial run's report."""
-    if not profile["samples"]:
-        detail = f"there are no samples: {profile['no_samples']}"
-        return check.missing(detail, _NOT_WORKING, _SEE_FOR_YOURSELF)
     samples = plural(profile["samples"], "sample")
     if any(function["symbol"] == _FUNCTION for function in profile["functions"]):
         return replace(check, detail=f"profiled, with {samples}")
@@ -78,6 +75,9 @@ def judge_profile(check: Check, profile: dict[str, Any]) -> Check:
             impact="on a machine this slow or busy, short runs may lack functions",
             fix="profile for longer, or with a lower --frequency",
         )
+    if not profile["samples"]:
+        detail = f"there are no samples: {profile['no_samples']}"
+        return check.missing(detail, _NOT_WORKING, _SEE_FOR_YOURSELF)
     return check.degraded(
         f"{samples}, but none names its Python function",
         impact="Python programs show only the interpreter's own functions",

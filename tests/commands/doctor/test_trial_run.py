@@ -13,3 +13,10 @@ def test_a_missing_function_is_explained_by_lost_records(lost: int, reason: str)
     profile = {"samples": 13, "functions": [{"symbol": "main"}], "stream": {"lost": lost}}
 
     assert reason in judge_profile(ok(Area.TRIAL_RUN, "a short program", ""), profile).detail
+
+
+@pytest.mark.parametrize(("lost", "reason"), [(0, "no samples"), (8806, "could not keep up")])
+def test_a_lack_of_samples_is_explained_by_lost_records(lost: int, reason: str) -> None:
+    profile = {"samples": 0, "no_samples": "None came.", "functions": [], "stream": {"lost": lost}}
+
+    assert reason in judge_profile(ok(Area.TRIAL_RUN, "a short program", ""), profile).detail
