@@ -44,6 +44,8 @@ def build(work: Path, name: str) -> None:
 def limit(file: str, value: str) -> str:
     """Return shell code that makes a cgroup, in which ``sh limited.sh COMMAND`` then runs."""
     return f"""
+        # A cgroup that is charged for Python's files can thrash on them and never be killed.
+        cat /usr/bin/python3 >/dev/null && python3 -c 'import time'
         echo +cpu +memory >/sys/fs/cgroup/cgroup.subtree_control
         mkdir /sys/fs/cgroup/limited
         echo {value} >/sys/fs/cgroup/limited/{file}
