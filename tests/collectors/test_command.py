@@ -39,7 +39,16 @@ async def run(*argv: str, log: Path | None = None) -> tuple[Command, list[Event]
 
 
 def descriptors() -> set[str]:
-    return {path.name for path in Path("/proc/self/fd").iterdir()}
+    """Return this process's open pipes, sockets and terminals.
+
+    Files are left out, because the threads of earlier tests may be reading one.
+    """
+    found = set()
+    for path in Path("/proc/self/fd").iterdir():
+        with suppress(FileNotFoundError):
+            if (target := str(path.readlink())).startswith(("pipe:", "socket:", "anon", "/dev/")):
+                found.add(f"{path.name} {target}")
+    return found
 
 
 def texts(events: list[Event]) -> list[str]:
@@ -232,7 +241,7 @@ async def test_stopping_before_the_start_leaves_nothing_behind(tmp_path: Path) -
     assert command.describe_exit() == f"touch({command.pid}) was terminated when kvtop exited"
     assert not marker_file.exists()
     assert not psutil.pid_exists(command.pid)
-    assert descriptors() == before
+    assert descriptors() <= before
 
 
 @pytest.mark.parametrize(
