@@ -207,8 +207,7 @@ def main(argv: Sequence[str] | None = None, program: str = "kvtop") -> int:
 
 
 def _report_unexpected(error: Exception) -> int:
-    if shortage := resources.explain_shortage(error):
-        resources.print_fatal_shortage(shortage)
+    if resources.report_fatal_shortage(error):
         return 2
     if isinstance(error, OSError) and error.errno in _ENVIRONMENT_ERRNOS and error.filename:
         name = safe_text(os.fsdecode(error.filename))

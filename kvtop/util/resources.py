@@ -9,6 +9,7 @@ This module is imported before all others, so it uses only small parts of the st
 from __future__ import annotations
 
 import errno
+import gc
 import os
 import resource
 import sys
@@ -106,15 +107,22 @@ def explain_shortage(error: BaseException | None) -> str:
     return ""
 
 
-def print_fatal_shortage(shortage: str) -> None:
-    """Print the explanation of a shortage that ends kvtop.
+def report_fatal_shortage(error: BaseException) -> bool:
+    """If a lack of resources has caused an error that ends kvtop, explain it and return True.
 
     Under a ulimit on memory, nothing is printed after it, because Python would report each
     finalizer that lacks memory too.
     """
+    if isinstance(error, MemoryError):
+        # The frames of the failed calls still hold the data that has used up the memory.
+        error.__traceback__ = error.__context__ = error.__cause__ = None
+        gc.collect()
+    if not (shortage := explain_shortage(error)):
+        return False
     print(f"kvtop: {shortage}", file=sys.stderr, flush=True)
     if memory_ulimits():
         sys.stderr = sys.__stderr__ = None  # type: ignore[misc]
+    return True
 
 
 def _no_memory() -> str:
