@@ -21,6 +21,8 @@ from kvtop.linux.procfs import Memory
 from kvtop.linux.stack_sampler import StackCopy
 from kvtop.symbols.dynamic_symbols import DynamicSymbols
 
+ARM_ADDRESS_MASK = (1 << 48) - 1
+"""The bits of a return address on AArch64 that are not its pointer authentication signature."""
 _START_OF_FILE = re.compile(rb"^([0-9a-f]+)-\S+ \S+ 0+ \S+ \d+ +/", re.MULTILINE)
 _MAX_OBJECTS = 512
 

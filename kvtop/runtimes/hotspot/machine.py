@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from kvtop.runtimes.hotspot.code_cache import Site
 from kvtop.runtimes.hotspot.vm import WORD
-from kvtop.runtimes.interface import InconsistentReadError
+from kvtop.runtimes.interface import ARM_ADDRESS_MASK, InconsistentReadError
 
 INSTRUCTION_BYTES = 24
 """Bytes of machine code to read at the sampled address: enough for the rest of an epilogue."""
@@ -142,5 +142,7 @@ class Machine(NamedTuple):
 
 MACHINES = {
     "x86_64": Machine(_x86_callers, (1 << 64) - 1, call_wrapper_slot=-6, bytecode_pointer_slot=-8),
-    "aarch64": Machine(_arm_callers, (1 << 48) - 1, call_wrapper_slot=-8, bytecode_pointer_slot=-9),
+    "aarch64": Machine(
+        _arm_callers, ARM_ADDRESS_MASK, call_wrapper_slot=-8, bytecode_pointer_slot=-9
+    ),
 }

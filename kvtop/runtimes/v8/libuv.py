@@ -16,6 +16,7 @@ import re
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
+from kvtop.runtimes.interface import ARM_ADDRESS_MASK
 from kvtop.runtimes.v8.heap import WORD_BYTES
 from kvtop.util.bounded_dict import BoundedDict
 
@@ -24,14 +25,12 @@ MAX_EVENTS = 1024
 _IS_ARM = os.uname().machine == "aarch64"
 _EVENT_BYTES = 16 if _IS_ARM else 12
 _MAX_BYTES_OF_UV_RUN = 16 << 10
-"""Bounds the work for a forged symbol. The real function has 1 to 2 KiB."""
+"""The most bytes of uv_run to search, since its size can be forged. Real builds have 1 to 2 KiB."""
 _MAX_BYTES_OF_OTHER_VARIABLES = 4096
 """Bytes above the event array to search for uv__io_poll's return address. This must cover the
 function's other local variables, which include a 3 KiB array since libuv 1.45.
 """
 _MAX_THREADS = 256
-_ADDRESS_MASK = (1 << 48) - 1
-"""Strips the signature of pointer authentication from a return address on AArch64."""
 _FRAME_RECORD_BYTES = 2 * WORD_BYTES  # the caller's frame pointer, and the return address
 _PROLOGUE_BYTES = 64
 _CALL = re.compile(rb"\xe8(?=(.{4}))", re.DOTALL)
@@ -101,7 +100,7 @@ class EventArrays:
         # Clang puts a function's variables below its frame record, and GCC above it.
         first = 0
         while record < (outer := _word_at(record, start, stack)) < start + len(stack):
-            if _word_at(record + WORD_BYTES, start, stack) & _ADDRESS_MASK in self._code:
+            if _word_at(record + WORD_BYTES, start, stack) & ARM_ADDRESS_MASK in self._code:
                 return stack[:first].ljust(outer - start, b"\0") + stack[outer - start :]
             first, record = record - start + _FRAME_RECORD_BYTES, outer
         return stack
