@@ -39,16 +39,7 @@ async def run(*argv: str, log: Path | None = None) -> tuple[Command, list[Event]
 
 
 def descriptors() -> set[str]:
-    """Return this process's open pipes, sockets and terminals.
-
-    Files are left out, because the threads of earlier tests may be reading one.
-    """
-    found = set()
-    for path in Path("/proc/self/fd").iterdir():
-        with suppress(FileNotFoundError):
-            if (target := str(path.readlink())).startswith(("pipe:", "socket:", "anon", "/dev/")):
-                found.add(f"{path.name} {target}")
-    return found
+    return {path.name for path in Path("/proc/self/fd").iterdir()}
 
 
 def texts(events: list[Event]) -> list[str]:
@@ -241,7 +232,7 @@ async def test_stopping_before_the_start_leaves_nothing_behind(tmp_path: Path) -
     assert command.describe_exit() == f"touch({command.pid}) was terminated when kvtop exited"
     assert not marker_file.exists()
     assert not psutil.pid_exists(command.pid)
-    assert descriptors() <= before
+    await until(lambda: descriptors() == before)  # Another thread may briefly have a file open.
 
 
 @pytest.mark.parametrize(

@@ -12,6 +12,7 @@ from kvtop.analysis.cpu_profile import native_profile
 from kvtop.collectors.perf import errors
 from kvtop.model.events import Health
 from kvtop.model.events.trace import TraceView
+from kvtop.model.profile.frames import strip_clone_suffix
 from kvtop.session import make_session
 from tests.collectors.helpers import until
 from tests.environment import TRACEPOINTS, needs_perf
@@ -70,7 +71,9 @@ async def test_a_command_waits_for_a_slow_perf(
         await until(lambda: sum(native_profile(session.state).counts.values()) > 50)
         assert session.state.health("perf_record").health is Health.OK
         # perf has recorded all of the program's mappings, or these symbols would be missing.
-        await until(lambda: {"getppid", "Py_RunMain", "Py_BytesMain"} & symbols_of(session))
+        await until(
+            lambda: {"getppid", "Py_RunMain"} & set(map(strip_clone_suffix, symbols_of(session)))
+        )
         assert "[unknown]" not in symbols_of(session)
         if TRACEPOINTS.works:
             session.collectors.follow_tool(TraceView.SYSCALLS)
