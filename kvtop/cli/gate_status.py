@@ -7,7 +7,7 @@ from enum import StrEnum
 from math import inf
 from typing import NamedTuple
 
-from kvtop.model.profile.statistics import Estimate, difference, margin_of_error
+from kvtop.model.profile.statistics import Estimate, difference, margin_of_error, with_run_noise
 
 _CONFIDENCE_OF_PASS = 0.9
 """The confidence of the interval that a passing change needs. Only one of its ends matters, so this
@@ -61,12 +61,14 @@ def hidden_change(
 ) -> HiddenChange | None:
     """Return what noise could hide, for a measured change that is within ``limit``.
 
-    The result is None if the change may pass, which includes one whose noise cannot be measured.
+    The result is None if the change may pass. Noise that was not measured is taken to be as usual.
     ``limit`` is a fraction of the old value if ``is_relative``, and is negative for a drop.
     ``independent`` means that the estimates come from separate runs.
     """
     if not (after if is_rise else before).value:
         return None  # Nothing rises to zero, or drops from it.
+    if margin_of_error(before, after, _CONFIDENCE_OF_PASS, independent) is None:
+        before, after = with_run_noise(before), with_run_noise(after)
     direction, tolerated = 1 if is_rise else -1, _MULTIPLE_TO_RULE_OUT * limit
     if is_relative:
         change = difference(before, after, _CONFIDENCE_OF_PASS, independent)

@@ -38,6 +38,7 @@ from kvtop.model.profile.statistics import (
     pool,
     q_values,
     weighted_p,
+    with_run_noise,
 )
 
 _MIN_SAMPLES_PER_BLOCK = 5
@@ -354,7 +355,7 @@ class Normalizer:
         """Return the rate of some functions on one side, with its noise if that is known.
 
         The noise is the variation between runs or time blocks, or else that of counting samples.
-        It is unknown for a single run of a command, like the noise of its run time.
+        A single run of a command also has the usual noise of its run time.
         """
         share = samples.total / side.samples
         rate = share * side.rate
@@ -365,11 +366,12 @@ class Normalizer:
             if any(observation.amount for observation in observations):
                 own = estimate(observations, self.pair.independent)
                 return replace(own, value=rate, error=own.error and own.error * rate / own.value)
-        elif self.has_counts and not self.pair.per_run:
+        elif self.has_counts:
             counted = pool(self._observations(side, samples, self._is_managed(frame_ids), 0))
             if counted.amount:
                 variance = (1 - share if self.basis is Basis.SHARE else 1) / counted.amount
-                return Estimate(rate, rate * sqrt(variance), inf, 1)
+                sampled = Estimate(rate, rate * sqrt(variance), inf, 1)
+                return with_run_noise(sampled) if self.pair.per_run else sampled
         return Estimate(rate, None if rate else 0.0, inf, len(side.blocks))
 
     @property

@@ -24,7 +24,7 @@ from kvtop.commands.diff.metrics import MetricChange
 from kvtop.commands.diff.model import CPU_TIME, FAILED, FAILED_OPERATIONS, LATENCIES, RUN_TIME, Pair
 from kvtop.commands.diff.run_time import RunTimeChange
 from kvtop.config.settings import UsageError
-from kvtop.model.profile.statistics import Difference, sample_size_factor
+from kvtop.model.profile.statistics import Difference, Estimate, sample_size_factor
 from kvtop.util.sanitize import safe_text
 from kvtop.util.user_regex import Pattern
 
@@ -37,6 +37,7 @@ _MAX_USEFUL_FACTOR = 100
 condition.
 """
 _MIN_RECOMMENDED_RUNS = 3
+_ADVICE_TO_REPEAT = "record 3 runs per side, and pass them as A1,A2,A3 B1,B2,B3"
 
 
 class Verdict(Struct, frozen=True):
@@ -168,6 +169,8 @@ class Gate(Struct, frozen=True):
             row = self._row(condition)
             change = row.change_of_means or row.change  # Medians have no standard error.
             before, after = change.before, change.after
+            if row.metric.name == RUN_TIME and self.run_time and not self.pair.independent:
+                before, after = _on_equal_hosts(before, after, self.run_time, condition.above)
         else:
             frame_ids = {function.frame_id for function in functions}
             normalizer = self._normalizer_for(condition)
@@ -270,8 +273,7 @@ class Gate(Struct, frozen=True):
         if self._is_shown_by_work(condition) and self._is_work_past_limit(condition):
             culprits = self._culprits(condition, suspects)
             return Verdict(condition, GateStatus.FAIL, change, None, culprits)
-        advice = f"record {_MIN_RECOMMENDED_RUNS} runs per side, and pass them as A1,A2,A3 B1,B2,B3"
-        return Verdict(condition, GateStatus.INCONCLUSIVE, change, None, advice=advice)
+        return Verdict(condition, GateStatus.INCONCLUSIVE, change, None, advice=_ADVICE_TO_REPEAT)
 
     def _is_work_past_limit(self, condition: GateCondition) -> bool:
         """Return whether the change in CPU time plus known waits exceeds the condition's limit.
@@ -391,6 +393,16 @@ class Gate(Struct, frozen=True):
         return tuple(sorted(culprits, key=size, reverse=True)[:_MAX_LISTED_FUNCTIONS])
 
 
+def _on_equal_hosts(
+    before: Estimate, after: Estimate, run_time: RunTimeChange, is_rise: bool
+) -> tuple[Estimate, Estimate]:
+    """Remove the run-queue delay that could hide a change between two single runs."""
+    added = run_time.run_queue.delta
+    if is_rise:
+        return replace(before, value=before.value + min(added, 0.0)), after
+    return before, replace(after, value=after.value - max(added, 0.0))
+
+
 def _size(change: Difference, condition: GateCondition) -> float:
     if condition.in_seconds or not change.delta:
         return change.delta
@@ -410,6 +422,8 @@ def _combined_self_share(function: FunctionChange) -> float:
 
 
 def _recording_advice(pair: Pair, factor: float) -> str:
+    if pair.per_run and not pair.independent:
+        return _ADVICE_TO_REPEAT
     if factor > _MAX_USEFUL_FACTOR:
         return (
             f"it would take over {_MAX_USEFUL_FACTOR} times as much data; "

@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import lru_cache
 from itertools import pairwise
-from math import exp, inf, isinf, lgamma, log, log1p, sqrt
+from math import exp, hypot, inf, isinf, lgamma, log, log1p, sqrt
 from statistics import NormalDist, median
 from sys import float_info
 
@@ -28,6 +28,9 @@ from msgspec import Struct
 DEFAULT_CONFIDENCE = 0.99
 MIN_BLOCKS = 4
 """The fewest time blocks of a run from which autocorrelation can be estimated."""
+USUAL_RUN_DIFFERENCE = 0.1
+"""The fraction by which the times of two runs of one command often differ, even on a quiet machine.
+It stands in for the noise that a single run cannot show."""
 _MIN_RUNS = 2
 _MIN_EXPECTED_COUNT = 5
 """If fewer samples than this are expected, an exact test is used, because the normal approximation
@@ -130,6 +133,16 @@ def estimate(observations: Sequence[Observation], independent: bool) -> Estimate
     inflation = min(variance_inflation(residuals), count)
     df = max(count / inflation - 1, _MIN_DEGREES_OF_FREEDOM)
     return Estimate(ratio, sqrt(variance * inflation), df, count)
+
+
+def with_run_noise(single_run: Estimate) -> Estimate:
+    """Add the usual variation between runs to the error of an estimate from a single run.
+
+    One run in twenty then exceeds another by `USUAL_RUN_DIFFERENCE`.
+    """
+    deviation = USUAL_RUN_DIFFERENCE / NormalDist().inv_cdf(0.95) / sqrt(2)
+    error = hypot(single_run.error or 0.0, deviation * single_run.value)
+    return Estimate(single_run.value, error, single_run.df or inf, single_run.observations)
 
 
 def variance_inflation(residuals: Sequence[float]) -> float:

@@ -469,11 +469,32 @@ def test_an_interrupted_command_has_no_run_time(diff: Diff) -> None:
         ("cpu time>500ms", 1),
         ("self:resolve>1s", 1),
         ("total:validate>2s", 0),
-        ("self:load>10%", 0),
+        ("self:load>50%", 0),
     ],
 )
 def test_conditions_limit_the_added_time(diff: Diff, condition: str, code: int) -> None:
     assert diff(GOOD, SLOW, "--fail-on", condition)[0] == code
+
+
+@pytest.mark.parametrize("condition", ["time>3%", "cpu time>3%", "time>50ms", "self:load>10%"])
+def test_one_run_per_side_does_not_pass_a_limit_within_its_noise(
+    diff: Diff, condition: str
+) -> None:
+    code, output = diff(SLOW, SLOW, "--fail-on", condition)
+
+    assert code == 2
+    assert re.search(r"noise could hide up to .*; record 3 runs per\s+side", output, re.DOTALL)
+
+
+@pytest.mark.parametrize("condition", ["time>10%", "cpu time>10%", "time>200ms"])
+def test_one_run_per_side_passes_a_limit_above_its_noise(diff: Diff, condition: str) -> None:
+    assert diff(SLOW, SLOW, "--fail-on", condition)[0] == 0
+
+
+def test_a_baseline_that_waited_for_a_cpu_does_not_hide_a_regression(diff: Diff) -> None:
+    before = Command({"load": 1.0}, off_cpu=1.0, traced_cpu=1.0)
+
+    assert diff(before, Command({"load": 2.0}), "--fail-on", "time>20%")[0] == 2
 
 
 @pytest.mark.parametrize(
