@@ -33,9 +33,6 @@ kernel allows no lower quota at the default period.
 _MIN_CORES_FOR_THREADS = 0.1
 _MAX_THREADS_READ = 500
 """Cap on the threads read per scan, busiest processes first. Each takes about 15 µs."""
-_MIN_TRAFFIC_FOR_SOCKETS = 100e3
-"""The machine's network traffic, in bytes per second, below which listing all sockets is not
-worthwhile."""
 _MIN_BYTES_FOR_SHARING = 2 << 20
 """A process with less private memory than this is not checked for pages that it shares."""
 _MAX_REMEMBERED_CHILDREN = 50_000
@@ -71,6 +68,7 @@ class ServiceMeter:
     def begin(self) -> None:
         """Take the baseline reading for the first interval."""
         self.table.scan()
+        self.tcp.read(self.table.processes)
         self._unwritten_bytes = _unwritten_bytes()
 
     def add_to(self, machine: MachineActivity) -> MachineActivity:
@@ -78,6 +76,9 @@ class ServiceMeter:
         before, work = self.table.processes, self.table.scan()
         processes, own = self.table.processes, self._own_pids()
         self.work = {pid: done for pid, done in work.items() if pid not in own}
+        busiest_first = sorted(self.work, key=lambda pid: -self.work[pid].all_cpu_seconds)
+        # Finding the services can take seconds, which must not lie between the readings.
+        tcp_bytes = self.tcp.read(busiest_first)
         self.growth = {
             pid: processes[pid].private_memory - before[pid].private_memory
             for pid in self.work.keys() & before.keys()
@@ -86,7 +87,7 @@ class ServiceMeter:
         services = self.finder.scan(stats)
 
         previous = self._latest
-        self._latest = self._measure(services, machine)
+        self._latest = self._measure(services, machine, busiest_first, tcp_bytes)
         lists_all = self._scans % _SCANS_PER_FULL_LIST == 0
         self._scans += 1
         own_seconds = sum(work[pid].all_cpu_seconds for pid in own & work.keys())
@@ -116,13 +117,14 @@ class ServiceMeter:
         return {own_pid, *helpers, *(pid for pid, parent in parents.items() if parent in helpers)}
 
     def _measure(
-        self, services: tuple[Service, ...], machine: MachineActivity
+        self,
+        services: tuple[Service, ...],
+        machine: MachineActivity,
+        busiest_first: list[int],
+        tcp_bytes: Counter[int],
     ) -> dict[int, ServiceActivity]:
         main_pids = {pid: service.pid for service in services for pid in service.pids}
         work, interval = self.work, machine.interval
-        busiest_first = sorted(work, key=lambda pid: work[pid].all_cpu_seconds, reverse=True)
-        has_traffic = machine.receive_rate + machine.send_rate >= _MIN_TRAFFIC_FOR_SOCKETS
-        tcp_bytes = self.tcp.read(busiest_first if has_traffic else ())
         thread_shares = self._busiest_thread_shares(busiest_first, interval)
         limits = self._cpu_limits(busiest_first, interval)
         started, brief_pids = self._read_log(main_pids)
@@ -140,7 +142,8 @@ class ServiceMeter:
         for service in services:
             activity = self._at_rest(service, shared)
             ran = [pid for pid in service.pids if pid in work]
-            if ran or service.pid in started or service.pid in brief_pids:
+            moved = sum(tcp_bytes[pid] for pid in service.pids) if tcp_bytes else 0
+            if ran or moved or service.pid in started or service.pid in brief_pids:
                 total = ResourceUse(*map(sum, zip(*(work[pid] for pid in ran), strict=True)))
                 throttled_share, quota = max(
                     (limits[pid] for pid in ran if pid in limits), default=(0.0, 0.0)
@@ -154,7 +157,7 @@ class ServiceMeter:
                     ),
                     disk_read_rate=total.read_bytes / interval,
                     disk_write_rate=sum(written[pid] for pid in ran) / interval,
-                    tcp_rate=sum(tcp_bytes[pid] for pid in ran) / interval,
+                    tcp_rate=moved / interval,
                     start_rate=started[service.pid] / interval,
                     throttled_share=throttled_share,
                     quota_cores=quota,

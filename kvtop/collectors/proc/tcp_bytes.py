@@ -17,6 +17,8 @@ from kvtop.linux.sock_diag import TooManySocketsError, all_connections, open_net
 _MAX_NAMESPACES = 8
 """Cap on the network namespaces read, because listing each one's sockets takes a few
 milliseconds."""
+_MAX_REMEMBERED_NAMESPACES = 64
+"""Cap on the namespaces whose last listing is kept while their processes are idle."""
 _CPU_SECONDS_TO_FIND_OWNERS = 0.05
 """CPU budget, per user, for finding the owners of sockets. It covers about 10,000 descriptors."""
 _LOOPBACK_PREFIXES = "127.", "[::1]"
@@ -29,35 +31,43 @@ class TcpBytes:
         self.is_complete = True
         """False if the last reading left out sockets, because there was too much to search."""
         self._totals: dict[str, dict[int, int]] = {}
-        """The bytes of each socket so far, by network namespace and inode."""
+        """The bytes of each socket so far, by network namespace and inode. The namespace that was
+        listed last comes last."""
         self._owners: dict[int, int] = {}
-        """Maps a socket inode to its owner's PID, or to 0 if no owner was found."""
+        """Maps a socket inode to its owner's PID."""
 
     def read(self, pids: Collection[int]) -> Counter[int]:
         """Return each process's non-loopback TCP bytes since the previous call, by PID.
 
         Put the busiest processes first in ``pids``, because only a limited number are searched.
+        The known owners of sockets are added, because the kernel goes on sending while they block.
         """
+        pids = dict.fromkeys([*pids, *self._owners.values()])
         by_namespace: dict[str, list[int]] = {}
         for pid in pids:
             if namespace := proc_link(f"{pid}/ns/net"):
                 by_namespace.setdefault(namespace, []).append(pid)
-        previous, self._totals = self._totals, {}
         known, self._owners = self._owners, {}
         moved, self.is_complete = Counter[int](), True
         for namespace, members in list(by_namespace.items())[:_MAX_NAMESPACES]:
             try:
-                totals = self._totals[namespace] = _bytes_by_inode(members[0])
+                totals = _bytes_by_inode(members[0])
             except TooManySocketsError:
+                self._totals.pop(namespace, None)
                 self.is_complete = False
                 continue
-            before = previous.get(namespace, totals)
+            before = self._totals.pop(namespace, totals)
+            self._totals[namespace] = totals
             added = {inode: total - before.get(inode, 0) for inode, total in totals.items()}
             self._owners |= {inode: known[inode] for inode in totals if inode in known}
             self._find_owners({inode for inode in added if added[inode] > 0}, members)
             for inode, count in added.items():
-                if count > 0 and (pid := self._owners.get(inode, 0)):
-                    moved[pid] += count
+                if count > 0 and inode in self._owners:
+                    moved[self._owners[inode]] += count
+        # The processes of these namespaces did run, so their listings are out of date.
+        for namespace in list(by_namespace)[_MAX_NAMESPACES:]:
+            self._totals.pop(namespace, None)
+        self._totals = dict(list(self._totals.items())[-_MAX_REMEMBERED_NAMESPACES:])
         return moved
 
     def _find_owners(self, inodes: set[int], pids: Collection[int]) -> None:
@@ -72,8 +82,6 @@ class TcpBytes:
             unsearched -= 1
         if unknown and unsearched:
             self.is_complete = False
-        else:
-            self._owners |= dict.fromkeys(unknown, 0)
 
 
 def _bytes_by_inode(pid: int) -> dict[int, int]:
