@@ -121,6 +121,9 @@ def _fills_gap(of_work: Cause, of_requests: Cause) -> bool:
         return False
     if of_requests.part.state is ThreadState.GIL:
         return of_work.state is ThreadState.ON_CPU  # Whoever computes holds the GIL.
+    reason, is_of_tasks = of_requests.reason, any(piece.task_count for piece in of_work.slices)
+    if reason is not None and reason.state is ThreadState.TIMER and not is_of_tasks:
+        return False  # A timeout has ended the request's wait, and so no other thread did.
     is_known_wait = of_work.state is not ThreadState.ON_CPU and not of_work.is_unexplained
     gap_seconds = route.total_seconds * of_requests.part.weight / subject.outline.total
     # Requests overlap, and one wait can hold up all of them.

@@ -24,6 +24,7 @@ from kvtop.analysis.requests.slow_route import SlowRoute
 from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.wall_time.pool_waits import with_cut_stacks
 from kvtop.analysis.wall_time.slices import main_state, microseconds_by_stack
+from kvtop.diagnosis.decision_table import ratio
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.model.events import ThreadState
 
@@ -116,4 +117,8 @@ def _task_waits(snapshot: Snapshot, route: SlowRoute) -> TaskWaits | None:
         return None
     state = main_state(tasks)
     stacks = microseconds_by_stack(piece for piece in tasks if piece.state is state)
-    return TaskWaits(route.row, TimeCategory(state), stacks)
+    assert snapshot.traffic is not None
+    total = snapshot.traffic.total
+    own = snapshot.traffic.route(route.name) or total
+    own_share = ratio(own.histogram.total_seconds(), total.histogram.total_seconds())
+    return TaskWaits(route.row, TimeCategory(state), stacks, 1 - own_share)

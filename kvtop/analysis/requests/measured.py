@@ -15,6 +15,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from kvtop.analysis.requests.attribution import Attributor
+from kvtop.analysis.requests.commit_waits import commit_futexes
 from kvtop.analysis.requests.event_loops import with_own_work_only
 from kvtop.analysis.requests.gil import gil_futexes
 from kvtop.analysis.requests.goroutines import go_processes
@@ -70,9 +71,9 @@ def _explained(state: RunState, batches: Sequence[KeptBatch]) -> list[tuple[floa
         blocked_pids = _pids_with_blocked_queries(state, batch.time)
         periods = reply_periods(with_peers, batch.time)
         whole = batch.whole()
-        gils = gil_futexes(state, whole)
+        gils, commits = gil_futexes(state, whole), commit_futexes(state, whole)
         attributor = Attributor(
-            whole, go, state.threads.by_tid, blocked_pids, peers[batch], periods, gils
+            whole, go, state.threads.by_tid, blocked_pids, peers[batch], periods, gils, commits
         )
         cached[batch] = _Explained(attributor.requests(), peers[batch])
     for batch in batches:

@@ -19,7 +19,7 @@ statements, and `by_statement` divides its waits for locks among them.
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
@@ -44,6 +44,7 @@ from kvtop.analysis.requests.slow_route import SlowRoute
 from kvtop.analysis.requests.stages import Phase
 from kvtop.analysis.requests.table import OutsideTail, Reason, Row, Times, sum_of
 from kvtop.model.events import ThreadState
+from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.stacks import StackTable
 
 _MAX_STATEMENTS = 20
@@ -61,6 +62,8 @@ class TaskWaits(NamedTuple):
     row: Row
     category: TimeCategory
     stacks: Mapping[int, int]
+    share_of_other_routes: float
+    """The other routes' share of the summed latency of all requests. Their tasks wait too."""
 
 
 class TimedPart(Struct, frozen=True):
@@ -89,7 +92,7 @@ def route_outline(table: StackTable, route: SlowRoute, tasks: TaskWaits | None =
             places = row.cpu_samples.slowest if route.is_tail else row.cpu_samples.mean
         elif tasks is not None and row is tasks.row and not row.function:
             category = tasks.category if route.is_parked else category
-            places = _in_own_handlers(table, route, tasks.stacks)
+            places = _in_own_handlers(table, route, tasks)
         elif not route.is_tail:
             outside_tail = row.outside_tail
         portions += _spread(places, outside_tail, row.times.of(route.is_tail), category)
@@ -119,24 +122,29 @@ def work_of_pool(table: StackTable, row: Row, is_tail: bool) -> tuple[Part, ...]
     return outline_by_category(table, _portions_of_reasons(row, is_tail), {}).parts
 
 
-def _in_own_handlers(
-    table: StackTable, route: SlowRoute, tasks: Mapping[int, int]
-) -> Mapping[int, int]:
+def _in_own_handlers(table: StackTable, route: SlowRoute, tasks: TaskWaits) -> Mapping[int, int]:
     """Filter the async task stacks of all routes down to those that may belong to ``route``.
 
     A stack's handler is the first application function that other code, such as a framework, has
-    called. A task is kept if its handler appears in the route's samples. Tasks without a handler
-    are kept too, because one of the route's handlers may have started them. If the route's samples
-    show no handler, all tasks are kept.
+    called. A task is kept if its handler appears in the route's samples, or if these show no
+    handler. If that leaves several handlers, each must wait so much that the other routes cannot
+    account for half of it. Tasks without a handler are always kept, because the route's handler may
+    have started them.
     """
     path_of = table.cached(application_path)
     own_handlers = {
         path[0] for row in route.table.rows for path in map(path_of, row.stacks) if path
     }
+    waiting = Counter[Frame]()
+    for stack, weight in tasks.stacks.items():
+        if (path := path_of(stack)) and (not own_handlers or path[0] in own_handlers):
+            waiting[path[0]] += weight
+    of_others = tasks.share_of_other_routes * waiting.total() if len(waiting) > 1 else 0.0
+    kept = {handler for handler, weight in waiting.items() if weight / 2 >= of_others}
     return {
         stack: weight
-        for stack, weight in tasks.items()
-        if not own_handlers or own_handlers.issuperset(path_of(stack)[:1])
+        for stack, weight in tasks.stacks.items()
+        if kept.issuperset(path_of(stack)[:1])
     }
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence, Set
 
 from msgspec.structs import replace
 
@@ -34,7 +34,7 @@ def with_final_wakers(intervals: Sequence[ThreadInterval]) -> list[ThreadInterva
     for interval in reversed(intervals):
         waker = interval.waker
         if interval.is_on_futex:
-            attempt = _kind_of_attempt(interval)
+            attempt = kind_of_attempt(interval)
             next_waker, worked_then = next_attempts.get(attempt, (0, 0.0))
             is_retried = seconds_worked - worked_then <= MAX_SECONDS_BETWEEN_RETRIES
             if not waker and is_retried and not _has_long_timeout(interval):
@@ -50,8 +50,16 @@ def _has_long_timeout(wait: ThreadInterval) -> bool:
     return wait.state is KernelState.FUTEX_TIMED and wait.seconds > MAX_SECONDS_OF_ATTEMPT
 
 
-def _kind_of_attempt(wait: ThreadInterval) -> tuple[KernelState, int | None]:
+def kind_of_attempt(wait: ThreadInterval) -> tuple[KernelState, int | None]:
     """Return a key that is the same for all attempts to acquire one lock."""
     if isinstance(wait.waits_on, OnFutex):
         return wait.state, wait.waits_on.address // FUTEX_PAIR_BYTES
     return wait.state, None
+
+
+def is_on_one_of(wait: ThreadInterval, addresses: Mapping[int, Set[int]]) -> bool:
+    """Return whether a wait is on one of its process's futexes, or on the other one of its pair."""
+    if not isinstance(wait.waits_on, OnFutex) or wait.pid not in addresses:
+        return False
+    pair = wait.waits_on.address // FUTEX_PAIR_BYTES
+    return any(address // FUTEX_PAIR_BYTES == pair for address in addresses[wait.pid])

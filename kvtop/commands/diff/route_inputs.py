@@ -51,8 +51,7 @@ def read_routes(state: RunState, start: float, with_blocks: bool) -> dict[str, R
         routes[route.name] = RouteRun(
             _costs(route, functions.named(route.table), partial(_waiters, state, functions)),
             [_costs(part, part.table) for part in parts if part is not None and _is_known(part)],
-            counts_calls=any(request.calls is not None for request in own)
-            and not any(row.has_mixed_up_calls for row in route.table.rows),
+            counts_calls=any(request.calls is not None for request in own),
             unattributed_share=_unattributed_share(route.table),
         )
     return routes

@@ -8,6 +8,7 @@ from functools import partial
 from math import inf
 
 import pytest
+from msgspec import structs
 
 from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.analysis.requests.functions import FunctionFinder
@@ -20,6 +21,7 @@ from kvtop.model.events import (
     KernelState,
     OnSocket,
     RuntimeSampleBatch,
+    ServedRequests,
     StackSample,
     ThreadState,
 )
@@ -28,9 +30,9 @@ from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.state.run_state import RunState
 from kvtop.report.tables.route_table import TableLine, shown_table
 from tests.diagnosis.scenario import Scenario
-from tests.diagnosis.served import serve
+from tests.diagnosis.served import SLOW_ROUTE, route, serve
 from tests.diagnosis.stacks import FLASK, SOCKET_READ, app
-from tests.factories.observed import OTHER_THREAD, PID, Calling, InState, WaitingFor
+from tests.factories.observed import OTHER_THREAD, PID, Calling, InState, WaitingFor, observed
 
 QUERY, TAX = Hop("10.0.0.5:5432", 0, "SELECT ?"), Hop("10.0.0.6:80", 0, "GET /v1/tax")
 
@@ -101,6 +103,24 @@ def add_samples(scenario: Scenario, function: str, seconds: float, starts: range
         for start in starts
     )
     scenario.event(RuntimeSampleBatch(tuple(samples)))
+
+
+def test_what_an_event_loop_runs_between_its_calls_is_not_taken_for_their_caller() -> None:
+    scenario = Scenario()
+    series = [InState(KernelState.RUNNING, 0.002), Calling(QUERY, seconds=0.05)] * 5
+    for second in range(1, scenario.seconds + 1):
+        batch = observed(SLOW_ROUTE, series, second - 1.0, time=second)
+        in_epoll = (
+            structs.replace(wait, state=KernelState.EVENTS) if wait.is_reading else wait
+            for wait in batch.intervals
+        )
+        scenario.event(structs.replace(batch, intervals=tuple(in_epoll)))
+        scenario.event(ServedRequests(second, 1.0, 1.0, (route(SLOW_ROUTE, 0.26, 1),)))
+    add_samples(scenario, "draw_banner", 0.053, range(1, scenario.seconds + 1))
+
+    calls = named_table(scenario).rows[0]
+
+    assert (calls.calls, calls.function) == (5, None)
 
 
 @pytest.mark.parametrize(

@@ -202,13 +202,5 @@ def with_calls(count: int) -> Request:
     return request(computing(0.01), *[Calling(TAX, seconds=0.04 / count)] * count)
 
 
-def test_calls_are_not_counted_if_one_request_of_a_loop_seems_to_have_those_of_all() -> None:
-    assert calls_per_request(with_calls(4), *[request(computing(0.05))] * 2) is None
-
-
-def test_calls_are_counted_if_the_requests_without_any_did_not_wait_meanwhile() -> None:
+def test_the_number_of_calls_is_the_mean_of_all_requests() -> None:
     assert calls_per_request(with_calls(4), request(computing(0.005))) == 2
-
-
-def test_a_loop_of_calls_is_counted_although_they_may_be_mixed_up() -> None:
-    assert calls_per_request(with_calls(40), request(computing(0.05))) == 20
