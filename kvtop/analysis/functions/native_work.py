@@ -256,6 +256,7 @@ ACTIVITIES = (
     ),
     REGEX_MATCHING,
     GARBAGE_COLLECTION,
+    Activity("computing checksums", functions=(r"(crc32|adler32)(_z)?|lzma_crc(32|64)",)),
     # These libraries work in both directions, and a truncated stack does not show in which.
     Activity(
         "compressing or decompressing data",

@@ -41,6 +41,8 @@ def described(stacks: dict[str, int]) -> tuple[str, float] | None:
         ("[unknown] in psych.so;yaml_emitter_emit in libyaml-0.so.2", "generating YAML"),
         ("deflate in libz.so.1;[unknown] in libz.so.1", "compressing data"),
         ("inflate in libz.so.1", "decompressing data"),
+        ("crc32_z in libz.so.1", "computing checksums"),
+        ("deflate in libz.so.1;crc32_z in libz.so.1", "compressing data"),
         ("[unknown] in libz.so.1.2.13", "compressing or decompressing data"),
         ("[unknown] in libcrypt.so.1.1.0", "hashing passwords"),
         ("[unknown] in libcrypto.so.3", "in cryptographic code"),
