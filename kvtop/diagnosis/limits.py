@@ -313,7 +313,7 @@ CPU_STEAL: Rule[Host] = Rule(
     ),
     lambda host: f"CPU steal time is {percent(host.stolen_share)}",
     "check whether its CPU credits are used up, or choose a larger instance",
-    lambda host: "The hypervisor withholds CPU time from this virtual machine.",
+    lambda host: "The hypervisor withholds that share of the CPU time that this machine asks for.",
     Kind.STEAL,
 )
 """The rule that reports CPU steal time on a machine. `_HOST_LIMITS` has a stricter version for a
