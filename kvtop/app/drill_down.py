@@ -19,6 +19,7 @@ from kvtop.util.sanitize import safe_text
 _INHERITED_OPTIONS = (
     *("frequency", "call_graph", "runtime_frames", "no_requests", "no_bpf", "hops", "readonly"),
     *("window", "output_dir", "refresh", "theme", "no_redact", "cacert", "cert", "key"),
+    "has_exact_frequency",
 )
 """The options that a drill-down session copies from its parent. Options for the target, recording
 and load are not copied, because they belong to one run."""

@@ -9,11 +9,21 @@ from collections.abc import Callable, Sequence
 from itertools import chain, repeat
 from typing import Protocol
 
-from kvtop.collectors.perf.events import check_sampling, default_events, split_events
+from kvtop.collectors.perf.events import check_sampling, default_events, single_events, split_events
 from kvtop.collectors.perf.stat import with_sampled
 from kvtop.config.settings import Config, UsageError
 from kvtop.linux.permissions import call_graph_options
-from kvtop.model.events import CollectorStatus, Emit, Health, LogLine, Marker, MarkerKind, Target
+from kvtop.model.events import (
+    CollectorStatus,
+    Emit,
+    Health,
+    LogLine,
+    Marker,
+    MarkerKind,
+    Target,
+    parse_event,
+)
+from kvtop.model.profile.scope import is_clock_event
 from kvtop.util.resources import explain_shortage
 from kvtop.util.scheduler import StartupPhase
 
@@ -103,6 +113,12 @@ def sampled_event(config: Config) -> str | None:
     LBR call graphs need a hardware event, so they default to ``cycles``.
     """
     return config.event or ("cycles" if config.call_graph == "lbr" else None)
+
+
+def samples_only_clocks(config: Config) -> bool:
+    """Return whether all sampled events are clocks, whose periods are nanoseconds."""
+    events = single_events(sampled_event(config) or "")
+    return all(is_clock_event(parse_event(event).base) for event in events)
 
 
 async def sampling_problem(event: str | None, config: Config) -> str:

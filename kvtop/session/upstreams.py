@@ -110,10 +110,12 @@ class UpstreamProfiler:
             if self._runtimes is not None:
                 self._runtimes.follow(self._pids)
             return
-        table = self._state.table
+        table, config = self._state.table, self._config
         self._record = PerfRecord(
             table,
-            Sampling(self._pids, self._config.frequency, "auto"),
+            Sampling(
+                self._pids, config.frequency, "auto", is_detuned=not config.has_exact_frequency
+            ),
             python_stacks=self._python_stacks,
         )
         self._record.window.disable()  # Nothing annotates these samples.

@@ -162,6 +162,7 @@ def test_completion_choices_match_the_parser() -> None:
 def test_every_option_is_a_field_and_every_field_an_option() -> None:
     # The command comes after `--`, from nowhere else. The others follow from options.
     derived = {"command", "counted", "services", "sockets", "keeps_rates", "first_owners"}
+    derived.add("has_exact_frequency")
     assert {option.name for option in OPTIONS} == set(Config.__slots__) - derived
 
 

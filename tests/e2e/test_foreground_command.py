@@ -149,7 +149,7 @@ def test_a_quarter_of_a_second_is_enough_for_an_inlined_function_and_its_line(
 
     first, command = report["findings"][0], report["command"]
     assert (first["function"], first["line"]) == ("SimpleStressTester::SortBlock", 39)
-    assert report["profile"]["stream"]["frequency"] == FAST_FREQUENCY
+    assert report["profile"]["stream"]["frequency"] == pytest.approx(FAST_FREQUENCY, rel=0.05)
     row = first["outline"][0]
     assert row["seconds"] == pytest.approx(row["share"] * command["wall_seconds"], abs=1e-5)
 

@@ -30,7 +30,10 @@ from kvtop.linux.procfs import Memory, read_stat
 from kvtop.linux.stack_sampler import StackCopy
 from kvtop.model.runtimes import Runtime
 from kvtop.runtimes.interface import Caveats, InconsistentReadError, LockOwners, Stack, Unwinder
+from kvtop.util.detuning import detuned
 
+_STEADY_PERIOD_SECONDS = 1 / detuned(round(1 / STEADY_INTERVAL_SECONDS))
+"""The CPU time between two copies of a thread's stack. Unlike a poll, it can have no jitter."""
 _MAX_SECONDS_PER_POLL = 2.0
 """The most seconds of a thread's time that one polled sample can represent. Any time beyond this
 goes unsampled.
@@ -115,7 +118,7 @@ class UnwoundProcess(SampledProcess[_Thread]):
 
     def _sample_when_running(self, threads: list[_Thread]) -> None:
         now, copies = time.monotonic(), self._tools.copies
-        wanted = interval_at(now - self._attached_at, STEADY_INTERVAL_SECONDS)
+        wanted = interval_at(now - self._attached_at, _STEADY_PERIOD_SECONDS)
         if now >= self._open_due_at:
             lacking = [thread for thread in threads if thread.event is None]
             self._open_events(lacking[:MAX_THREADS_PER_REQUEST], copies.affordable_period(wanted))

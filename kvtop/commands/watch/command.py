@@ -170,9 +170,12 @@ def run(arguments: argparse.Namespace) -> int:
         conditions = [parse_condition(text) for text in arguments.on or DEFAULT_CONDITIONS]
     except ValueError as error:
         raise UsageError(f"--on: {error}.") from None
-    arguments.frequency = arguments.frequency or str(DEFAULT_WATCH_FREQUENCY)
     # The environment and the config file may set these for other commands.
     config = replace(load(arguments), batch=False, json=False, once=False, report=None)
+    if not arguments.frequency:
+        config = replace(
+            config, frequency=DEFAULT_WATCH_FREQUENCY, has_exact_frequency=False, keeps_rates=True
+        )
     apply_global_options(config)
     if arguments.on:
         _reject_unmeasurable(conditions, config)

@@ -178,7 +178,7 @@ class PipelineStats(Struct, frozen=True):
     """The age of the newest sample when it was parsed, in seconds."""
     event: str
     """All sampled events in one string, for display."""
-    frequency: int
+    frequency: float
     """The sampling rate in Hz, unless ``period`` is set."""
     call_graph: str
     """How stacks are unwound, as in perf's ``--call-graph``."""
@@ -204,8 +204,8 @@ class PipelineStats(Struct, frozen=True):
 
     @property
     def rate_text(self) -> str:
-        """The sampling rate for display: "99 Hz" or "every 1,000"."""
-        return f"every {self.period:,}" if self.period else f"{self.frequency} Hz"
+        """The sampling rate for display: "95.4 Hz" or "every 1,000"."""
+        return f"every {self.period:,}" if self.period else f"{round(self.frequency, 1):g} Hz"
 
 
 class CounterReading(Struct, frozen=True):

@@ -22,7 +22,7 @@ from kvtop.linux.subprocesses import wait_while_working
 from kvtop.model.events import Health, LogLine
 from kvtop.model.state.run_state import RunState
 from kvtop.session.collectors.tasks import CollectorTasks
-from kvtop.session.jobs import counted_events, sampled_event
+from kvtop.session.jobs import counted_events, sampled_event, samples_only_clocks
 from kvtop.session.plan import CollectorPlan
 
 
@@ -102,6 +102,7 @@ class PerfCollectors:
             period=config.period,
             delay_ms=config.delay,
             may_lower_frequency=not self._has_explicit_rate(),
+            is_detuned=not config.has_exact_frequency and samples_only_clocks(config),
         )
         self.record = PerfRecord(
             self._state.table,
@@ -137,9 +138,7 @@ class PerfCollectors:
 
     def _has_explicit_rate(self) -> bool:
         config = self._config
-        return (
-            bool(sampled_event(config) or config.period) or config.frequency != Config().frequency
-        )
+        return bool(sampled_event(config) or config.period or config.has_exact_frequency)
 
     def report(self, health: Health, reason: str) -> None:
         """Report one health status for both perf record and perf stat."""

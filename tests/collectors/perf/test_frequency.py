@@ -1,7 +1,7 @@
 """Tests that perf's sampling frequency adapts to the number of busy cores."""
 
 import asyncio
-from math import gcd, inf
+from math import inf
 
 import pytest
 
@@ -30,13 +30,6 @@ def test_many_busy_cores_get_a_frequency_that_they_then_keep(cores: int) -> None
     (frequency,) = chosen(99, [cores])
     assert MAX_SAMPLES_PER_SECOND / 2 < frequency * cores <= MAX_SAMPLES_PER_SECOND
     assert chosen(frequency, [cores] * 30) == {frequency}
-
-
-@pytest.mark.parametrize("cores", [10, 12, 16, 22, 37])
-def test_a_lowered_frequency_is_not_in_step_with_common_timers(cores: int) -> None:
-    (frequency,) = chosen(99, [cores])
-
-    assert gcd(frequency, 1000) == gcd(frequency, 60) == 1
 
 
 def test_the_usual_frequency_returns_after_the_load() -> None:

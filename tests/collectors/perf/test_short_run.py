@@ -30,7 +30,7 @@ def raw(kind: int, body: bytes = bytes(24)) -> pipe.Record:
 SAMPLE_TYPE = pipe.TID | pipe.TIME | pipe.PERIOD
 ATTR, EXIT = raw(pipe.HEADER_ATTR, struct.pack("=24xQ16x", SAMPLE_TYPE)), raw(pipe.EXIT)
 RAW_NORMAL, RAW_FAST = (
-    raw(pipe.SAMPLE, struct.pack("=16xQ", 10**9 // frequency)) for frequency in (99, FAST_FREQUENCY)
+    raw(pipe.SAMPLE, struct.pack("=16xQ", round(1e9 / hertz))) for hertz in (99, FAST_FREQUENCY)
 )
 
 

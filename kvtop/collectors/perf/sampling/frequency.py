@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from math import gcd
-
 MAX_SAMPLES_PER_SECOND = 800
 """The sample rate above which perf's frequency is lowered: eight busy cores at 99 Hz. Copying and
 unwinding those stacks takes up to a fifth of a core."""
@@ -20,9 +18,6 @@ _MIN_FACTOR_OF_RAISE = 2
 """The smallest factor by which the sampling frequency is raised, because each change restarts perf.
 A smaller raise is allowed if it restores the initial frequency.
 """
-_TIMER_FACTORS = 2 * 3 * 5
-"""The prime factors of common timer rates, such as 50, 60 and 1,000 Hz. A sampling frequency that
-shares one sees few phases of such a timer's loop: at 25 Hz, only one phase of a 10 ms loop."""
 
 
 class FrequencyChoice:
@@ -57,7 +52,4 @@ class FrequencyChoice:
         if busy_cores <= 0:
             return self._usual
         frequency = int(_SHARE_AFTER_CHANGE * MAX_SAMPLES_PER_SECOND / busy_cores)
-        if frequency >= self._usual:
-            return self._usual
-        unrelated = (hz for hz in range(frequency, 1, -1) if gcd(hz, _TIMER_FACTORS) == 1)
-        return next(unrelated, frequency | 1)
+        return max(1, min(frequency, self._usual))

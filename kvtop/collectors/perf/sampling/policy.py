@@ -97,7 +97,7 @@ class SamplingPolicy:
             return None  # The short run's extra samples would look like more busy cores.
         if frequency == options.frequency or not has_live_target(options):
             return None
-        note = f"switched to {frequency} Hz, which suits the number of busy cores"
+        note = f"switched to about {frequency} Hz, which suits the number of busy cores"
         return Restart(note, replace(options, frequency=frequency))
 
     def check_coverage(self, options: Sampling, rewriter: Rewriter) -> Restart | None:
@@ -110,7 +110,8 @@ class SamplingPolicy:
         cpu_seconds = sum(
             cpu_seconds_with_children(pid, attr.exclude_kernel) for pid in options.pids
         )
-        self.coverage.add(cpu_seconds, (rewriter.forwarded + rewriter.lost) / options.frequency)
+        samples = rewriter.forwarded + rewriter.lost
+        self.coverage.add(cpu_seconds, samples / options.actual_frequency)
         if not self.coverage.is_poor or not self._may_sample_all_cpus:
             return None
         self.all_cpus = self._needs_all_cpus = True

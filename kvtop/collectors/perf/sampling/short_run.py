@@ -20,10 +20,10 @@ from kvtop.collectors.perf import pipe
 from kvtop.collectors.perf.command import DEFAULT_EVENT
 from kvtop.collectors.perf.pipe import EventAttr, Record
 from kvtop.model.events import PipelineStats, StackSample
+from kvtop.util.detuning import detuned
 
-FAST_FREQUENCY = 397
-"""Sampling frequency in Hz for very short commands: 100 samples in 0.25 s. It is prime to avoid
-lockstep with timers."""
+FAST_FREQUENCY = detuned(400)
+"""Sampling frequency in Hz for very short commands: about 100 samples in 0.25 s."""
 MAX_NORMAL_SAMPLES = 100
 """Fast sampling stops after this many normal samples. They are enough to estimate a function's
 share to within ten percentage points."""
@@ -38,13 +38,14 @@ _MAX_POSTPONED_SAMPLES = 800
 """Cap on the high-frequency samples that wait to be unwound. It is twice what a short-lived command
 produces, and takes at most 50 MB.
 """
-_FAST_PERIOD = struct.pack("=Q", 10**9 // FAST_FREQUENCY)
+_FAST_PERIOD_NS = round(1e9 / FAST_FREQUENCY)
+_FAST_PERIOD = struct.pack("=Q", _FAST_PERIOD_NS)
 """The high-frequency event's period in nanoseconds, packed as in a sample. It identifies that
 event's samples, because the kernel never adjusts a clock event's period.
 """
 
 _NAME = "short_run"
-FAST_EVENT = f"{DEFAULT_EVENT}/freq={FAST_FREQUENCY},name={_NAME}/I"
+FAST_EVENT = f"{DEFAULT_EVENT}/period={_FAST_PERIOD_NS},name={_NAME}/I"
 FAST_EVENT_NAMES = _NAME, f"{_NAME}:u"
 """The fast event's possible names. perf appends ":u" if it may not sample the kernel."""
 
