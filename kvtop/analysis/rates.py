@@ -20,7 +20,7 @@ from math import inf
 
 from kvtop.analysis.time_series import has_children, shown_labels
 from kvtop.model.events import TASK_CLOCK, MachineActivity, ProcessActivity
-from kvtop.model.events.perf_names import KERNEL_EVENTS, Ratio
+from kvtop.model.events.perf_names import SOFTWARE_EVENTS, Ratio
 from kvtop.model.profile.series import Cumulative
 from kvtop.model.state.run_state import RunState
 
@@ -35,11 +35,10 @@ _CORES_LOST_TO_TICKS = 0.005
 def estimate_mark(event: str) -> str:
     """Return the prefix that marks an event's count as inexact: "≥" or "~".
 
-    An inexact count of context switches or migrations is a lower bound, because it was read from
-    /proc and missed some threads. Any other inexact count was scaled up by perf, and may be too
-    high or too low.
+    An inexact count of a software event is a lower bound, because it missed some threads or
+    processes. Any other inexact count was scaled up by perf, and may be too high or too low.
     """
-    return "≥" if event in KERNEL_EVENTS else "~"
+    return "≥" if event in SOFTWARE_EVENTS else "~"
 
 
 def cpu_cores(

@@ -1,7 +1,8 @@
 """Runs ``kvtop -- COMMAND``: starts a program, profiles it from the beginning, and stops it.
 
 A launcher process is created first, and execs the program once perf has attached to it. The
-launcher is a separate interpreter, because a fork of kvtop would keep kvtop's pipes open.
+launcher is a separate interpreter, because a fork of kvtop would keep kvtop's pipes open. Its
+parent is a `kvtop.linux.reaper`.
 
 Under the UI, the program's output is captured. Without the UI it runs in the foreground, as under
 time(1): it inherits kvtop's descriptors, and is part of the same job of the terminal.
@@ -15,27 +16,25 @@ import re
 import signal
 import subprocess
 import sys
-import threading
 import time
 from collections import deque
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, suppress
 from math import inf
 from pathlib import Path
-from resource import struct_rusage
 
-from msgspec import Struct
 from msgspec.structs import replace
 
+import kvtop
 from kvtop.collectors.perf.script.unwinding import has_unwind_tables
 from kvtop.linux import gateway
 from kvtop.linux.output_files import open_for_append
 from kvtop.linux.procfs import MachineWrites
-from kvtop.linux.scheduling import request_prompt_wakeups, restore_priority
+from kvtop.linux.reaper import Ending, Reaper, Usage
+from kvtop.linux.scheduling import restore_priority
 from kvtop.linux.stop_guard import stop_guard
 from kvtop.linux.subprocesses import big_pipe, read_to_end, wait_readable
 from kvtop.linux.terminal import has_controlling_terminal
-from kvtop.linux.termination import DeadManSwitch, ProcessFamily
 from kvtop.model.events import CommandExit, CounterReading, Emit, LogLine, Role, StackSample, Target
 from kvtop.symbols.gopclntab import is_go_program
 from kvtop.symbols.jit_detection import is_runtime
@@ -57,6 +56,9 @@ _STDERR = 2
 _MAX_LINES_PER_READ = 50
 _BLOCK_BYTES = 512
 """The unit of disk I/O in getrusage(2)."""
+_MAX_GROWTH_OF_LAUNCHER = 1.25
+"""The factor by which the launcher's peak RSS can exceed its last reading. The kernel counts pages
+in batches."""
 _LINES_KEPT = 1000
 _CHUNK_BYTES = 1 << 16
 _MAX_CHUNKS_PER_READ = 16
@@ -64,36 +66,42 @@ _PYTHON = re.compile(r"(^|/)(python|pypy)[\d.]*[a-z]*$")
 _PERF_OPTION = re.compile(r" -X ?perf( |$)")
 _LAUNCHER_COMM = "kvtop-launcher"
 _LAUNCHER = f"""
-import os, resource, signal, sys, time
+import os, signal, sys
+sys.path.append({str(Path(kvtop.__file__).parents[1])!r})
+from kvtop.linux.reaper import Usage, fork_from_reaper
+ready, gate, status, reports, kvtop_pid = map(int, sys.argv[1:6])
+fork_from_reaper(kvtop_pid, reports)
+leads, lc_ctype, program, *argv = sys.argv[6:]
+if leads == "session":
+    os.setsid()
+elif leads == "group":
+    os.setpgid(0, 0)
 try:
     with open("/proc/self/comm", "wb") as comm:
         comm.write(b"{_LAUNCHER_COMM}")
 except OSError:
     pass
-ready, gate, status = map(int, sys.argv[1:4])
 for number in signal.SIGPIPE, signal.SIGXFSZ:
     signal.signal(number, signal.SIG_DFL)
 if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
     signal.signal(signal.SIGINT, signal.SIG_DFL)
 os.environ.pop("LC_CTYPE", None)
-if sys.argv[4]:
-    os.environ["LC_CTYPE"] = sys.argv[4]
+if lc_ctype:
+    os.environ["LC_CTYPE"] = lc_ctype
 os.write(ready, b"r")
 os.close(ready)
 if os.read(gate, 1) != b"g":
     os._exit(127)
 for fd in gate, status:
     os.set_inheritable(fd, False)
-used = resource.getrusage(resource.RUSAGE_SELF)
-counts = used.ru_minflt + used.ru_majflt, used.ru_nvcsw + used.ru_nivcsw
-os.write(status, b"%f %f %f %d %d %d;" % (time.monotonic(), *used[:3], *counts))
+os.write(status, Usage.read().encode() + b";")
 try:
-    os.execv(sys.argv[5], sys.argv[6:])
+    os.execv(program, argv)
 except OSError as error:
     os.write(status, str(error.errno).encode())
     os._exit(127)
 """
-"""The launcher's source. It reports that it is ready, waits for a byte, reports its `_Times`, and
+"""The launcher's source. It reports that it is ready, waits for a byte, reports its `Usage`, and
 execs.
 
 It first undoes Python's own setup, which the program must not inherit: ignoring SIGPIPE and
@@ -101,20 +109,11 @@ SIGXFSZ, handling Ctrl-C, and setting LC_CTYPE in the C locale (PEP 538).
 """
 
 
-class _Times(Struct, frozen=True):
-    clock: float
-    user: float
-    system: float
-    max_rss_kib: float
-    """The peak RSS so far. The kernel keeps this value across fork and exec, so it starts at the
-    size of kvtop itself.
-    """
-    page_faults: float
-    context_switches: float
-
-
 class Command:
     """Runs a program. Call `prepare`, then `start_program`, and finally always `stop`."""
+
+    reaper: Reaper
+    """The program's parent. It exists once `prepare` has returned."""
 
     def __init__(
         self,
@@ -141,12 +140,11 @@ class Command:
         self._foreground = foreground
         self._stdout_to_stderr = stdout_to_stderr
         self._process: subprocess.Popen[bytes] | None = None
-        self._dead_man_switch: DeadManSwitch | None = None
         self._output_guard = AsyncExitStack()
-        self._times_at_exec: _Times | None = None
-        self._times_at_exit: _Times | None = None
+        self._times_at_exec: Usage | None = None
+        self._ending: Ending | None = None
         self._machine_writes = MachineWrites.read()
-        self._disk_read_bytes = self._disk_written_bytes = 0
+        self._disk_written_bytes = 0
         self._released_at = self._exec_seen_at = inf
         self._output = self._writer = -1
         self._partial_line = b""
@@ -164,7 +162,7 @@ class Command:
                 os.set_blocking(self._output, False)
         except OSError as error:
             raise AttachError(f"cannot write {log}: {error.strerror}") from error
-        self._ready = self._start_pipe = self._status = -1
+        self._ready = self._start_pipe = self._status = self._reports = -1
 
     @property
     def label(self) -> str:
@@ -228,19 +226,21 @@ class Command:
         self._ready, ready = os.pipe()
         gate, self._start_pipe = os.pipe()
         self._status, status = os.pipe()
-        child_fds = ready, gate, status
+        self._reports, reports = os.pipe()
+        child_fds = ready, gate, status, reports
         try:
-            self._process = self._spawn_launcher(child_fds)
-            self._dead_man_switch = DeadManSwitch(self._process.pid)
+            try:
+                self._process = self._spawn_launcher(child_fds)
+            finally:
+                _close(*child_fds, self._writer)
+                self._writer = -1
+            await wait_readable(self._reports)
+            self.reaper = Reaper(self._process.pid, self._reports)
         except OSError as error:
             raise_if_shortage(error)
             raise AttachError(f"cannot start {self.name}: {error.strerror}") from error
-        finally:
-            _close(*child_fds, self._writer)
-            self._writer = -1
-        self.pid = self._process.pid
-        loop = asyncio.get_running_loop()
-        threading.Thread(target=self._reap, args=(loop,), name="command", daemon=True).start()
+        self.pid = self.reaper.command_pid
+        asyncio.get_running_loop().add_reader(self._reports, self._note_exit)
         if self._output >= 0:
             await self._output_guard.enter_async_context(stop_guard(drained_pipe=self._output))
         # Once the launcher is ready it only waits, so none of its own work gets sampled.
@@ -249,50 +249,31 @@ class Command:
         gateway.context_of(self.pid)
 
     def _spawn_launcher(self, child_fds: tuple[int, ...]) -> subprocess.Popen[bytes]:
-        launcher = [sys.executable, "-I", "-S", "-c", _LAUNCHER, *map(str, child_fds)]
+        launcher = [sys.executable, "-I", "-S", "-c", _LAUNCHER]
+        launcher += map(str, (*child_fds, os.getpid()))
         stdout = stderr = self._writer if self._writer >= 0 else None
         if stdout is None and self._stdout_to_stderr:
             stdout = _STDERR
         # Only the terminal's foreground process group may read from it, and gets Ctrl-C and Ctrl-Z.
         shares_job = self._foreground and has_controlling_terminal()
+        leads = "nothing" if shares_job else "group"
+        if not self._foreground:
+            # With autogroups, kvtop's low priority favors only programs in its own session.
+            leads = "session"
         return subprocess.Popen(
-            [*launcher, original_lc_ctype(), self._program, *self.argv],
+            [*launcher, leads, original_lc_ctype(), self._program, *self.argv],
             stdin=None if self._foreground else subprocess.DEVNULL,
             stdout=stdout,
             stderr=stderr,
             pass_fds=(*child_fds, *_inherited_descriptors()) if self._foreground else child_fds,
-            # With autogroups, kvtop's low priority favors only programs in its own session.
-            start_new_session=not self._foreground,
-            process_group=0 if self._foreground and not shares_job else None,
             preexec_fn=_prepare_launcher,
         )
 
-    def _reap(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Wait for the program to exit.
-
-        This runs in its own thread, so that a busy event loop does not inflate the measured run
-        time.
-        """
-        restore_priority()
-        request_prompt_wakeups()
-        _, status, usage = os.wait4(self.pid, 0)
-        exited_at = time.monotonic()
-        with suppress(RuntimeError):  # The event loop has been closed.
-            loop.call_soon_threadsafe(self._note_exit, exited_at, status, usage)
-
-    def _note_exit(self, exited_at: float, status: int, usage: struct_rusage) -> None:
-        assert self._process is not None
-        self.returncode = self._process.returncode = os.waitstatus_to_exitcode(status)
-        self._times_at_exit = _Times(
-            exited_at,
-            usage.ru_utime,
-            usage.ru_stime,
-            usage.ru_maxrss,
-            page_faults=usage.ru_minflt + usage.ru_majflt,
-            context_switches=usage.ru_nvcsw + usage.ru_nivcsw,
-        )
-        self._disk_read_bytes = _BLOCK_BYTES * usage.ru_inblock
-        written = _BLOCK_BYTES * usage.ru_oublock
+    def _note_exit(self) -> None:
+        asyncio.get_running_loop().remove_reader(self._reports)
+        self._ending = self.reaper.wait()
+        self.returncode = os.waitstatus_to_exitcode(self._ending.wait_status)
+        written = round(_BLOCK_BYTES * self._ending.usage.blocks_written)
         self._disk_written_bytes = MachineWrites.read().limit(written, self._machine_writes)
         self.ended.set()
 
@@ -306,7 +287,7 @@ class Command:
         self._exec_seen_at = time.monotonic()
         if not times:
             raise AttachError(f"cannot start {self.name}: its process was killed before it began")
-        self._times_at_exec = _Times(*map(float, times.split()))
+        self._times_at_exec = Usage.decode(times)
         if not failure:
             return
         self._has_exec_failed = True
@@ -323,24 +304,18 @@ class Command:
             return None
         if self._times_at_exec is not None and start < self._times_at_exec.clock < end:
             start = self._times_at_exec.clock
-        if self._times_at_exit is not None and start < self._times_at_exit.clock < end:
-            end = self._times_at_exit.clock
+        if self._ending is not None and start < self._ending.usage.clock < end:
+            end = self._ending.usage.clock
         return replace(reading, time=end, interval=end - start)
 
     def counter_totals(self) -> dict[str, float]:
-        """Return the exited program's resource usage (wait4(2)), by perf's name for each event.
+        """Return what the exited program and its descendants have used, by perf's event names."""
+        assert self._times_at_exec is not None and self._ending is not None
+        return self._ending.usage.events_since(self._times_at_exec)
 
-        It includes all descendants that were waited for. Clocks are in milliseconds.
-        """
-        start, end = self._times_at_exec, self._times_at_exit
-        assert start is not None and end is not None
-        cpu_ms = 1000 * (end.user + end.system - start.user - start.system)
-        return {
-            "task-clock": cpu_ms,
-            "cpu-clock": cpu_ms,
-            "page-faults": end.page_faults - start.page_faults,
-            "context-switches": end.context_switches - start.context_switches,
-        }
+    def is_lower_bound(self, event: str) -> bool:
+        """Return whether one of `counter_totals` may be too low."""
+        return self._ending is None or self._ending.is_lower_bound(event)
 
     def is_of_launcher(self, sample: StackSample) -> bool:
         """Return whether a sample is from the launcher process, before it exec'd the program."""
@@ -360,19 +335,20 @@ class Command:
             emit(self._exit_event())
 
     def _exit_event(self) -> CommandExit:
-        start, end, code = self._times_at_exec, self._times_at_exit, self.returncode
-        assert start is not None and end is not None and code is not None
-        has_own_peak = end.max_rss_kib > start.max_rss_kib
+        start, code = self._times_at_exec, self.returncode
+        assert start is not None and self._ending is not None and code is not None
+        end = self._ending.usage
+        has_own_peak = end.max_rss_kib > _MAX_GROWTH_OF_LAUNCHER * start.max_rss_kib
         return CommandExit(
             end.clock,
             started_at=start.clock,
             exit_status=code if code >= 0 else 128 - code,
             # The launcher's own CPU time is not the program's.
-            user_seconds=max(0.0, end.user - start.user),
-            system_seconds=max(0.0, end.system - start.system),
+            user_seconds=max(0.0, end.user_seconds - start.user_seconds),
+            system_seconds=max(0.0, end.system_seconds - start.system_seconds),
             signal="" if code >= 0 else signal_name(-code),
             peak_rss=round(end.max_rss_kib) * 1024 if has_own_peak else None,
-            disk_read_bytes=self._disk_read_bytes,
+            disk_read_bytes=round(_BLOCK_BYTES * end.blocks_read),
             disk_written_bytes=self._disk_written_bytes,
             cpus=len(os.sched_getaffinity(0)),
         )
@@ -425,28 +401,33 @@ class Command:
         """
         has_exited = self.ended.is_set()
         self._stopped = self._stopped or not has_exited
-        if self.pid and not (has_exited and self._foreground):
-            await self._terminate()
-        if self._dead_man_switch is not None:
-            self._dead_man_switch.close()
+        if self._process is not None:
+            if self.pid and not (has_exited and self._foreground):
+                await self._terminate()
+            asyncio.get_running_loop().remove_reader(self._reports)
+            self._process.kill()
+            self._process.wait()
+            self._process = None
         await self._output_guard.aclose()
         if self._output >= 0:
             # Keep what the program wrote while it was shutting down.
             self._lines(_drain(self._output) or b"")
             self._lines(b"")
         # A launcher that is still waiting exits when these are closed.
-        _close(self._start_pipe, self._ready, self._status, self._writer, self._output)
-        self._start_pipe = self._ready = self._status = self._writer = self._output = -1
+        _close(
+            self._start_pipe, self._ready, self._status, self._reports, self._writer, self._output
+        )
+        self._start_pipe = self._ready = self._status = self._reports = -1
+        self._writer = self._output = -1
 
     async def _terminate(self) -> None:
-        family = ProcessFamily(self.pid, is_reaped=self.ended.is_set())
-        family.send(signal.SIGTERM)
-        family.send(signal.SIGCONT)  # A stopped process would not act on SIGTERM.
-        deadline = time.monotonic() + _GRACE_SECONDS
+        self.reaper.send(signal.SIGTERM)
+        self.reaper.send(signal.SIGCONT)  # A stopped process would not act on SIGTERM.
         # Poll, because descendants can outlive the program, and nothing signals their end.
-        while family.send(0) and time.monotonic() < deadline:  # noqa: ASYNC110
-            await asyncio.sleep(0.02)
-        family.send(signal.SIGKILL)
+        for number in 0, signal.SIGKILL:
+            deadline = time.monotonic() + _GRACE_SECONDS
+            while self.reaper.send(number) and time.monotonic() < deadline:  # noqa: ASYNC110
+                await asyncio.sleep(0.02)
         await set_within(self.ended, _GRACE_SECONDS)
 
 

@@ -8,6 +8,8 @@ indexes into `fields`. Most callers want `procfs.read_stat`, which converts the 
 
 from __future__ import annotations
 
+from signal import SIGCHLD
+
 STATE = 0
 PARENT = 1
 PROCESS_GROUP = 2
@@ -28,6 +30,7 @@ VIRTUAL_BYTES = 20
 RESIDENT_PAGES = 21
 START_OF_STACK = 25
 IGNORED_SIGNALS = 30
+ARGUMENT_AREA = slice(45, 47)
 WAIT_STATUS = 49
 
 # The bits of FLAGS, from linux/sched.h.
@@ -52,6 +55,11 @@ def state(content: bytes) -> bytes:
     This is quicker than `fields`, which matters where every thread is polled.
     """
     return _after_name(content).lstrip()[:1]
+
+
+def discards_children(fields: list[bytes]) -> bool:
+    """Return whether a process ignores SIGCHLD. The kernel then drops its children's usage."""
+    return len(fields) > IGNORED_SIGNALS and bool(int(fields[IGNORED_SIGNALS]) & 1 << SIGCHLD - 1)
 
 
 def _after_name(content: bytes) -> bytes:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 from kvtop.collectors.runtime_sampler.protocol import CPU_SHARE
+from kvtop.linux.reaper import Reaper
 
 
 class CollectorPlan(Struct, frozen=True, kw_only=True):
@@ -13,6 +14,8 @@ class CollectorPlan(Struct, frozen=True, kw_only=True):
     is_attached: bool = False
     """Whether the targets were running before kvtop started. If so, their counters come from /proc
     where possible."""
+    reaper: Reaper | None = None
+    """The process that adopts the daemons of a command that kvtop has started."""
     uncounted: frozenset[str] = frozenset()
     """The perf stat events to skip, because they are meaningless for these targets."""
     reads_host: bool = True

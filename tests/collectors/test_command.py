@@ -397,13 +397,17 @@ asyncio.run(main())
 @pytest.mark.live
 async def test_children_die_with_kvtop_although_their_parent_has_died_first() -> None:
     owner = """
-import os, subprocess
-from kvtop.linux.termination import DeadManSwitch
+import asyncio, os
+from kvtop.collectors.command import Command
 
-shell = subprocess.Popen(["sh", "-c", "sleep 100 & echo $!"], start_new_session=True)
-switch = DeadManSwitch(shell.pid)
-shell.wait()
-os._exit(0)
+async def main():
+    command = Command(["sh", "-c", "sleep 100 & echo $!"], foreground=True)
+    await command.prepare()
+    await command.start_program()
+    await command.ended.wait()
+    os._exit(0)
+
+asyncio.run(main())
 """
     with subprocess.Popen([sys.executable, "-c", owner], stdout=subprocess.PIPE) as kvtop:  # noqa: ASYNC220
         assert kvtop.stdout is not None

@@ -105,14 +105,14 @@ async def test_billions_fit_into_the_column_of_a_process(tmp_path: Path) -> None
     assert (await rows(state, tmp_path))[1] == "cycles ~3.41 G ~3.41 G ~3.41 G ~1 M"
 
 
-async def test_a_multiplexed_counter_is_marked_as_an_estimate(tmp_path: Path) -> None:
+async def test_an_inexact_software_counter_is_marked_as_a_lower_bound(tmp_path: Path) -> None:
     state = state_with_targets("a", "b")
     count(state, "a", "task-clock", 500)
     count(state, "b", "task-clock", 250, running=0.5)
 
     assert await rows(state, tmp_path) == [
         "per s total a b",
-        "task-clock ~750 ms ~750 ms 500 ms ~250 ms",
+        "task-clock ≥750 ms ≥750 ms 500 ms ≥250 ms",
     ]
 
 

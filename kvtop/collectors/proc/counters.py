@@ -10,19 +10,17 @@ show their context switches and migrations, so those are missing after a thread'
 from __future__ import annotations
 
 import os
-import signal
 import time
 from collections.abc import Container, Mapping
 from typing import NamedTuple
 
 from msgspec import Struct
 
+from kvtop.collectors.proc.orphans import OrphanWatch
 from kvtop.linux import stat_file
 from kvtop.linux.process_tree import children_of
 from kvtop.linux.procfs import proc_bytes, process_exists, threads_of
 
-EVENTS = frozenset(("task-clock", "cpu-clock", "page-faults", "context-switches", "cpu-migrations"))
-"""The names of the perf events that this module can count from /proc."""
 _CPUCLOCK_SCHED = 2
 _TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 _MS_PER_SECOND = 1000
@@ -44,8 +42,8 @@ class Increments(Struct, frozen=True):
     exited_threads: int
     has_reaped_children: bool
     may_miss_children: bool = False
-    """Whether a child may have exited without being reaped by a counted process. The kernel then
-    keeps none of its counters, so all events are lower bounds."""
+    """Whether a descendant may have left the tree, or exited without being reaped by a counted
+    process. All events are then lower bounds."""
 
 
 class _Usage(NamedTuple):
@@ -74,6 +72,7 @@ class _Process(Struct):
     """The usage of the children that the process has waited for, and of their reaped children."""
     discards_children: bool = False
     """Whether the process ignores SIGCHLD, so that its children exit without being reaped."""
+    is_zombie: bool = False
     is_counted: bool = True
     has_too_many_threads: bool = False
     threads: dict[int, _Thread] = {}
@@ -89,14 +88,18 @@ _Family = dict[tuple[int, float], _Process]
 class ProcCounter:
     """Counts a process's software events from /proc, optionally including its new descendants."""
 
-    def __init__(self, pid: int, max_threads: int, children_since: float | None = None) -> None:
+    def __init__(
+        self, pid: int, max_threads: int, children_since: float | None = None, reaper_pid: int = 0
+    ) -> None:
         """Take the first reading.
 
         With more than ``max_threads`` threads, only CPU time and page faults are counted.
         Descendants are counted if they started at ``children_since`` (CLOCK_BOOTTIME seconds) or
-        later.
+        later. ``reaper_pid`` is the process that adopts their orphans, if kvtop has started one.
         """
         self._pid = pid
+        self._reaper_pid = reaper_pid
+        self._orphans = None if children_since is None or reaper_pid else OrphanWatch(pid)
         self._max_threads = max_threads
         self._children_since = children_since
         self._awaiting_reaping = _Usage()
@@ -139,6 +142,11 @@ class ProcCounter:
             self._awaiting_reaping.faults > reaped.faults
             or any(process.discards_children for process in now.values() if process.is_counted)
         )
+        if self._orphans is not None:
+            has_lost_parent = reaped.faults > 0 or bool(_running(before) - _running(now))
+            has_lost_parent |= any(now[key].is_zombie for key in now.keys() - before.keys())
+            counted = {pid for pid, _ in now}
+            may_miss_children |= self._orphans.may_have_orphans(has_lost_parent, counted)
         unseen = self._unseen_part(reaped, before, now)
         total = own.plus(unseen)
         by_event = {
@@ -178,6 +186,10 @@ class ProcCounter:
         known = {pid: started for (pid, started), each in self._family.items() if each.is_counted}
         pending, visited = [*known, self._pid], set[int]()
         threads_left = self._max_threads
+        if self._reaper_pid and (reaper := _read_process(self._reaper_pid)):
+            family[self._reaper_pid, reaper.started] = _Process(reaped=reaper.reaped)
+            pending += children_of(self._reaper_pid)
+            visited.add(self._reaper_pid)
         while pending and len(family) < _MAX_PROCESSES:
             pid = pending.pop()
             if pid in visited:
@@ -204,6 +216,10 @@ class ProcCounter:
 def cpu_clock_id(pid: int) -> int:
     """Return the ID of a process's CPU-time clock, as clock_getcpuclockid(3) computes it."""
     return ~pid << 3 | _CPUCLOCK_SCHED
+
+
+def _running(family: _Family) -> set[tuple[int, float]]:
+    return {key for key, process in family.items() if not process.is_zombie}
 
 
 def _has_threads(family: _Family) -> bool:
@@ -243,7 +259,8 @@ def _read_process(pid: int) -> _Process | None:
             reaped_ticks * _MS_PER_SECOND / _TICKS_PER_SECOND,
             total(stat_file.CHILDREN_MINOR_FAULTS, stat_file.CHILDREN_MAJOR_FAULTS),
         ),
-        discards_children=bool(total(stat_file.IGNORED_SIGNALS) & 1 << signal.SIGCHLD - 1),
+        discards_children=stat_file.discards_children(fields),
+        is_zombie=fields[stat_file.STATE] == b"Z",
     )
 
 

@@ -7,21 +7,18 @@ a death by signal. The command gets kvtop's descriptors and process group, as un
 from __future__ import annotations
 
 import os
-import pickle
-import resource
+import select
 import signal
 from collections.abc import Sequence
-from contextlib import suppress
 from typing import NoReturn, Self
 
-from kvtop.linux.procfs import descendants
+from kvtop.linux.reaper import Ending, Reaper, Usage, fork_from_reaper
 from kvtop.targets.launching import (
     exec_error,
     find_program,
     original_lc_ctype,
     restore_inherited_state,
 )
-from kvtop.util.process import die_with_parent
 
 _EXEC_FAILED = 127
 _MAX_MESSAGE_BYTES = 4096
@@ -36,19 +33,22 @@ class HeldCommand:
         program, parent = find_program(argv[0]), os.getpid()
         gate, self._gate = os.pipe()
         self._messages, messages = os.pipe()
-        self.pid = os.fork()
-        if not self.pid:
+        reports, reporter = os.pipe()
+        if not (reaper_pid := os.fork()):
             try:
-                _prepare(parent, stdout_to_stderr)
+                fork_from_reaper(parent, reporter)
+                _prepare(stdout_to_stderr)
                 _exec_when_released(program, argv, gate, messages)
             finally:
                 os._exit(_EXEC_FAILED)
-        os.close(gate)
-        os.close(messages)
-        self.usage_before: resource.struct_rusage = pickle.loads(self._read_message())
+        for descriptor in gate, messages, reporter:
+            os.close(descriptor)
+        self.reaper = Reaper(reaper_pid, reports)
+        self.pid = self.reaper.command_pid
+        self.usage_before = Usage.decode(self._read_message())
         """What the process has used before it runs the command."""
-        self.usage: resource.struct_rusage | None = None
-        """What the process and its reaped children have used, once `has_exited` is true."""
+        self.ending: Ending | None = None
+        """How the command has ended, once `has_exited` is true."""
         self.fatal_signal = 0
         """The number of the signal that killed the command, or 0."""
         self.exit_status = 0
@@ -62,20 +62,17 @@ class HeldCommand:
             raise exec_error(self._argv[0], int(error_number))
 
     def has_exited(self) -> bool:
-        """Return whether the command has exited, and if so, reap it."""
-        if self.usage is None:
-            pid, status, usage = os.wait4(self.pid, os.WNOHANG)
-            if pid:
-                code = os.waitstatus_to_exitcode(status)
-                self.usage, self.exit_status = usage, 128 - code if code < 0 else code
-                self.fatal_signal = max(0, -code)
-        return self.usage is not None
+        """Return whether the command has exited. Its exit sends SIGCHLD to this process."""
+        if self.ending is None and select.select([self.reaper.reports], [], [], 0)[0]:
+            self.ending = self.reaper.wait()
+            code = os.waitstatus_to_exitcode(self.ending.wait_status)
+            self.exit_status = 128 - code if code < 0 else code
+            self.fatal_signal = max(0, -code)
+        return self.ending is not None
 
-    def send(self, number: int) -> None:
-        """Send a signal to the command and its descendants. It must not have been reaped."""
-        for pid in self.pid, *descendants(self.pid):
-            with suppress(ProcessLookupError, PermissionError):
-                os.kill(pid, number)
+    def send(self, number: int) -> bool:
+        """Signal the command and its descendants, and return whether any was still running."""
+        return self.reaper.send(number)
 
     def _read_message(self) -> bytes:
         return os.read(self._messages, _MAX_MESSAGE_BYTES)
@@ -84,16 +81,16 @@ class HeldCommand:
         return self
 
     def __exit__(self, *exception: object) -> None:
-        if self.usage is None:
+        if self.ending is None:
             self.send(signal.SIGKILL)
-            os.waitpid(self.pid, 0)
-        os.close(self._gate)
-        os.close(self._messages)
+        os.kill(self.reaper.pid, signal.SIGKILL)
+        os.waitpid(self.reaper.pid, 0)
+        for descriptor in self._gate, self._messages, self.reaper.reports:
+            os.close(descriptor)
 
 
-def _prepare(parent: int, stdout_to_stderr: bool) -> None:
+def _prepare(stdout_to_stderr: bool) -> None:
     """Undo what Python and kvtop have changed in this process."""
-    die_with_parent(parent)
     for number in signal.SIGINT, signal.SIGPIPE, signal.SIGXFSZ:
         signal.signal(number, signal.SIG_DFL)
     os.environ.pop("LC_CTYPE", None)
@@ -105,7 +102,7 @@ def _prepare(parent: int, stdout_to_stderr: bool) -> None:
 
 
 def _exec_when_released(program: str, argv: Sequence[str], gate: int, messages: int) -> NoReturn:
-    os.write(messages, pickle.dumps(resource.getrusage(resource.RUSAGE_SELF)))
+    os.write(messages, Usage.read().encode())
     os.read(gate, 1)
     try:
         os.execv(program, list(argv))

@@ -6,11 +6,11 @@ import os
 import time
 from collections import defaultdict
 from collections.abc import Container, Mapping, Sequence
-from resource import struct_rusage
 
 from kvtop.collectors.proc.counters import ProcCounter
 from kvtop.collectors.proc.machine import read_cpu_ticks
 from kvtop.commands.stat.model import Count
+from kvtop.linux.reaper import Ending, Usage
 from kvtop.model.events import TASK_CLOCK
 from kvtop.model.events.perf_names import KERNEL_EVENTS
 
@@ -20,22 +20,10 @@ _MIN_SHARE_OF_EXACT_COUNT = 0.99
 """Context switches are a lower bound if more than 1% of the CPU time was in exited threads."""
 
 
-def usage_counts(before: struct_rusage, after: struct_rusage) -> dict[str, Count]:
-    """Return the events between two readings of a command's resource usage (getrusage(2))."""
-
-    def increase(*fields: str) -> float:
-        return float(sum(getattr(after, field) - getattr(before, field) for field in fields))
-
-    cpu_ms = 1000 * increase("ru_utime", "ru_stime")
-    values = {
-        TASK_CLOCK: cpu_ms,
-        "cpu-clock": cpu_ms,
-        "context-switches": increase("ru_nvcsw", "ru_nivcsw"),
-        "page-faults": increase("ru_minflt", "ru_majflt"),
-        "minor-faults": increase("ru_minflt"),
-        "major-faults": increase("ru_majflt"),
-    }
-    return _counts(values)
+def usage_counts(before: Usage, ending: Ending) -> dict[str, Count]:
+    """Return the events of a command from ``before`` to its end."""
+    values = ending.usage.events_since(before)
+    return _counts(values, set(filter(ending.is_lower_bound, values)))
 
 
 class MachineCounter:
@@ -59,9 +47,11 @@ class MachineCounter:
 class ProcessCounter:
     """Counts the events of running processes and their new children, by polling /proc."""
 
-    def __init__(self, pids: Sequence[int]) -> None:
-        now = time.clock_gettime(time.CLOCK_BOOTTIME)
-        self._counters = {pid: ProcCounter(pid, _MAX_THREADS, children_since=now) for pid in pids}
+    def __init__(self, pids: Sequence[int], reaper_pid: int = 0) -> None:
+        """Take the first reading. With a command's ``reaper_pid``, its old children count too."""
+        since = 0.0 if reaper_pid else time.clock_gettime(time.CLOCK_BOOTTIME)
+        self._counters = {pid: ProcCounter(pid, _MAX_THREADS, since, reaper_pid) for pid in pids}
+        self.may_miss_children = False
         self._values = defaultdict[str, float](float)
         self._missed_events: set[str] = set()
         self._ms_in_exited_threads = 0.0
@@ -74,7 +64,7 @@ class ProcessCounter:
             if increments is None or not increments.by_event:
                 self._has_lost_process = True
                 continue
-            self._has_lost_process |= increments.may_miss_children
+            self.may_miss_children |= increments.may_miss_children
             for event, value in increments.by_event.items():
                 self._values[event] += value
             self._missed_events |= KERNEL_EVENTS - increments.by_event.keys()
@@ -84,7 +74,7 @@ class ProcessCounter:
     def stop(self) -> dict[str, Count]:
         """Return the counts since this object was created."""
         self.poll()
-        if self._has_lost_process:
+        if self._has_lost_process or self.may_miss_children:
             return _counts(self._values, lower_bounds=set(self._values))
         if self._ms_in_exited_threads > (1 - _MIN_SHARE_OF_EXACT_COUNT) * self._values[TASK_CLOCK]:
             self._missed_events |= KERNEL_EVENTS

@@ -43,6 +43,7 @@ def measure(options: StatOptions) -> Measurement:
             command = stack.enter_context(HeldCommand(options.command, options.stdout_to_stderr))
         counted_command = None if options.pids else command
         pids = (counted_command.pid,) if counted_command else options.pids
+        reaper_pid = counted_command.reaper.pid if counted_command else 0
         perf, note = _attach_perf(options, pids)
         if perf is not None:
             stack.enter_context(perf)
@@ -57,8 +58,8 @@ def measure(options: StatOptions) -> Measurement:
         kernel: MachineCounter | ProcessCounter | None = None
         if EVERY_PID in pids:
             kernel = MachineCounter()
-        elif counted_command is None and (perf is None or not may_sample_kernel()):
-            kernel = ProcessCounter(pids)
+        elif perf is None or (counted_command is None and not may_sample_kernel()):
+            kernel = ProcessCounter(pids, reaper_pid)
         if perf is not None:
             perf.start()
         began_at = time.monotonic()
@@ -71,11 +72,13 @@ def measure(options: StatOptions) -> Measurement:
         from_perf = perf.stop() if perf else {}
         is_cut_short |= waiter.stop_command()
         user_seconds = system_seconds = None
-        if counted_command is not None and (usage := counted_command.usage) is not None:
-            before = counted_command.usage_before
-            from_kernel = usage_counts(before, usage)
-            user_seconds = max(0.0, usage.ru_utime - before.ru_utime)
-            system_seconds = max(0.0, usage.ru_stime - before.ru_stime)
+        if counted_command is not None and (ending := counted_command.ending) is not None:
+            before, usage = counted_command.usage_before, ending.usage
+            if isinstance(kernel, ProcessCounter) and kernel.may_miss_children:
+                ending = ending._replace(may_miss_children=True)
+            from_kernel = usage_counts(before, ending)
+            user_seconds = max(0.0, usage.user_seconds - before.user_seconds)
+            system_seconds = max(0.0, usage.system_seconds - before.system_seconds)
         if EVERY_PID in pids:
             from_perf.pop(TASK_CLOCK, None)  # It includes idle time.
         status = command.exit_status if command and not is_cut_short else 0
@@ -171,10 +174,12 @@ class _Waiter:
         if self._command is None or self.has_ended():
             return False
         self._command.send(signal.SIGTERM)
+        deadline = time.monotonic() + _GRACE_SECONDS
         self.wait(_GRACE_SECONDS)
-        if not self.has_ended():
-            self._command.send(signal.SIGKILL)
-            self.wait(inf)
+        while self._command.send(0) and time.monotonic() < deadline:  # Descendants may outlive it.
+            time.sleep(_POLL_SECONDS / 10)
+        self._command.send(signal.SIGKILL)
+        self.wait(inf)
         return True
 
     def note_pending_signals(self) -> None:

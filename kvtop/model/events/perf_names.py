@@ -18,6 +18,8 @@ EVENT_MODIFIERS = re.compile(r":([ukhHGIpPSDWeb]+)$")
 """Matches the modifiers after an event name, such as ``:u`` in ``cycles:u`` (perf-list(1))."""
 KERNEL_EVENTS = frozenset(("context-switches", "cpu-migrations"))
 """The events that happen only in the kernel. A count that is restricted to user space is 0."""
+SOFTWARE_EVENTS = KERNEL_EVENTS | {"task-clock", "cpu-clock", "page-faults"}
+"""The events that need no hardware counter, and that /proc has too."""
 
 _CLOCKS = "task-clock", "cpu-clock"
 _OTHER_RESTRICTIONS = "hGI"

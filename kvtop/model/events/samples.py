@@ -230,7 +230,7 @@ class CounterReading(Struct, frozen=True):
 
     If context switches and migrations are read from /proc, threads that have exited are missed. For
     those two events, ``running`` is then the share of CPU time used by the threads that were
-    counted. It is 0 for all events from /proc if child processes may have been missed.
+    counted. It is 0 for all events if child processes may have been missed.
     """
     completes_total: bool = False
     """Whether this is a final correction, emitted when the command exits. Its value is the count

@@ -72,8 +72,8 @@ class TargetsChanged(Struct, frozen=True):
 class CommandExit(Struct, frozen=True):
     """The exit of the command that kvtop started.
 
-    `kvtop.collectors.command` emits this once, unless kvtop stopped the command. As with time(1),
-    the CPU times include all descendants that were waited for (wait4(2)).
+    `kvtop.collectors.command` emits this once, unless kvtop stopped the command. The CPU times
+    include its descendants, also those that have detached themselves.
     """
 
     time: float
@@ -87,8 +87,8 @@ class CommandExit(Struct, frozen=True):
     """How many CPUs the command was allowed to run on."""
     signal: str = ""
     peak_rss: int | None = None
-    """The peak RSS of the largest process, in bytes. The command inherits kvtop's ru_maxrss across
-    execve(2), so this is None if kvtop's own peak hides the command's.
+    """The peak RSS of the largest process, in bytes. The command inherits its launcher's ru_maxrss
+    across execve(2), so this is None if that peak hides the command's.
     """
     disk_read_bytes: int | None = None
     disk_written_bytes: int | None = None

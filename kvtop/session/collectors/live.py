@@ -195,7 +195,7 @@ class LiveCollectors(Collectors):
 
     def retarget(self, targets: tuple[Target, ...], counted: tuple[Target, ...]) -> None:
         """Follow ``targets`` from now on. Targets in ``counted`` get their own perf stat."""
-        self.perf.stat.retarget(counted, {target.parent for target in targets})
+        self.perf.stat.retarget(counted, targets)
         for collector in (self.processes.activity, self.trace_views, self.tracing.tracer):
             if collector is not None:
                 collector.retarget(targets)

@@ -63,6 +63,7 @@ class PerfCollectors:
             access=_access(support),
             has_hardware=support.hardware,
             quiet_pids=activity.quiet_pids,
+            reaper=plan.reaper,
         )
         self._running: list[asyncio.Task[None]] = []
         self.crashes: CrashStacks | None = None

@@ -242,7 +242,10 @@ async def test_an_ordinary_user_keeps_the_context_switches_of_a_program_with_chi
         stat = PerfStat(
             interval=0.1, is_attached=True, access=PerfAccess.USER_SPACE, has_hardware=False
         )
-        stat.retarget([Target("node0", program.pid, Role.OTHER)], parents=[program.pid])
+        stat.retarget(
+            [Target("node0", program.pid, Role.OTHER)],
+            [Target("child", 0, Role.OTHER, parent=program.pid)],
+        )
         events: list[Event] = []
 
         def switches() -> float:
@@ -390,7 +393,10 @@ async def test_children_are_listed_beside_the_event_loop(monkeypatch: pytest.Mon
     monkeypatch.setattr("kvtop.collectors.perf.stat.started_since", list_children)
     with processes(("sleep", "60")) as (program,):
         stat = PerfStat(interval=0.1, is_attached=True, has_hardware=False)
-        stat.retarget([Target("node0", program.pid, Role.OTHER)], parents=[program.pid])
+        stat.retarget(
+            [Target("node0", program.pid, Role.OTHER)],
+            [Target("child", 0, Role.OTHER, parent=program.pid)],
+        )
         async with running(stat, lambda event: None):
             await until(lambda: threads)
     assert threading.current_thread() not in threads
