@@ -19,6 +19,7 @@ from kvtop.collectors.perf import errors
 from kvtop.linux import gateway, permission_hints, scans
 from kvtop.linux.permissions import Permissions
 from kvtop.symbols.source_permissions import NAMED_FILES
+from kvtop.targets import public_arguments
 from kvtop.util import redact
 from kvtop.util.token_bucket import TokenBucket
 from tests.unmarked import is_unmarked
@@ -98,6 +99,7 @@ def fresh_process(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(redact, "_learned", ())
     monkeypatch.setattr(redact, "_distinctive", ())
     redact._redacted_text.cache_clear()
+    public_arguments.note_own_command(())
     monkeypatch.setattr(NAMED_FILES, "_contexts", {})
     monkeypatch.setattr(NAMED_FILES, "_from_unknown", set())
     monkeypatch.setattr(scans, "_budget", TokenBucket(scans._CPU_SHARE, scans._BURST_CPU_SECONDS))

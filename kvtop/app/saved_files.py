@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import shlex
-import sys
 from collections.abc import Mapping
 from datetime import datetime
 from pathlib import Path
@@ -24,7 +23,7 @@ from kvtop.model.profile.stacks import StackTable
 from kvtop.model.profile.tree import TreeOptions, ViewOptions
 from kvtop.model.state.run_state import RunState
 from kvtop.session.base import Session
-from kvtop.util import redact
+from kvtop.targets.public_arguments import own_arguments
 from kvtop.util.formatting import clock
 from kvtop.widgets.flamegraph.comparisons import FlameDifference
 
@@ -177,7 +176,7 @@ def _meta_of_run(state: RunState, subject: str, window: str) -> ProfileMeta:
     pipeline = state.pipeline
     return ProfileMeta(
         title=f"{subject} of {state.title}" if subject else state.title,
-        command=shlex.join(["kvtop", *redact.arguments(sys.argv[1:])]),
+        command=shlex.join(["kvtop", *own_arguments()]),
         host=state.info.host,
         kernel=state.info.kernel,
         event=state.perf.event or (pipeline.event if pipeline else shown_event(state.perf)),

@@ -7,6 +7,7 @@ import sys
 
 from kvtop.cli.file_guard import check_run
 from kvtop.config.settings import Config
+from kvtop.targets.public_arguments import note_own_command
 from kvtop.util import redact
 lazy from kvtop.session import debug_log
 
@@ -20,5 +21,6 @@ def apply_global_options(config: Config) -> None:
     redact.set_enabled(not config.no_redact)
     redact.learn(redact.secrets_of_environment(os.environ))
     redact.learn(redact.secret_values(config.command))
+    note_own_command(config.command)
     if config.debug is not None:
         debug_log.start(config.debug, sys.argv[1:])

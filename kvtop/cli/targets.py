@@ -399,7 +399,7 @@ def _replace_target(options: Sequence[str], old: str, new: str) -> list[str]:
 
 def _describe(service: Service) -> str:
     ports = " ".join(f":{port}" for port in service.ports)
-    command = "" if service.command == service.name else service.command
+    command = "" if service.shown_command == service.name else service.shown_command
     facts = (service.name, ports, service.container or service.unit, service.user, command)
     text = safe_text(", ".join(filter(None, facts)), _MAX_DESCRIPTION_LENGTH)
     # The text follows a "#" on a line that may be pasted, and at zsh's prompt, "#" does not start a

@@ -45,6 +45,7 @@ from kvtop.targets.launching import (
     original_lc_ctype,
     restore_inherited_state,
 )
+from kvtop.targets.public_arguments import public_command
 from kvtop.util import redact
 from kvtop.util.async_tasks import set_within
 from kvtop.util.process import signal_name
@@ -188,7 +189,7 @@ class Command:
             self.label,
             self.pid,
             Role.OTHER,
-            safe_text(redact.command_line(self.argv, 200), 200),
+            public_command(self.argv, 200),
             python_frames=self._has_perf_option and _is_python(self._program),
             executable=executable,
             started_as=started_as,

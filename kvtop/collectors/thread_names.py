@@ -10,9 +10,8 @@ from math import inf
 from kvtop.collectors.perf.pipe import COMM, FORK, Record
 from kvtop.linux.procfs import arguments, proc_text
 from kvtop.model.events.proc_stats import MAX_AGE_OF_THREAD_NAME
-from kvtop.util import redact
+from kvtop.targets.public_arguments import public_command
 from kvtop.util.process_names import safe_name
-from kvtop.util.sanitize import safe_text
 
 _NAME_OFFSET_IN_COMM = 16
 _MAX_THREADS = 20_000
@@ -29,7 +28,7 @@ _FORK_RECORD = struct.Struct("=8xIIII")
 
 def read_command(pid: int) -> str:
     """Return a process's command line, redacted and sanitized; "" once it has exited."""
-    return safe_text(redact.command_line(arguments(pid), _MAX_COMMAND_LENGTH), _MAX_COMMAND_LENGTH)
+    return public_command(arguments(pid), _MAX_COMMAND_LENGTH)
 
 
 class ThreadNames:

@@ -4,7 +4,8 @@ The session passes every event through `filtered` before the run state sees it. 
 each text field of an event may hold. A field that is not listed gets the strictest rule, and fails
 a test until it is listed.
 
-What a program prints is for the screen only, so `without_output` removes it from a recording.
+What a program prints is for the screen only, and so are the arguments of the machine's services.
+`without_output` removes both from a recording.
 
 Two kinds of text are redacted earlier as well, because an event lacks their context: a command line
 while its arguments are still apart, and a source line while its file is at hand.
@@ -21,7 +22,7 @@ from typing import Any, get_args, get_type_hints
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvtop.model.events import Event, LogLine, Marker
+from kvtop.model.events import Event, LogLine, MachineActivity, Marker
 from kvtop.util import redact
 from kvtop.util.redact_source import source_line
 
@@ -65,7 +66,8 @@ _FIELDS_BY_RULE: dict[Rule | None, str] = {
     """,
     # Joined arguments, in which it is no longer known where a value ends.
     redact.tokens: """
-        Target.command ThreadRename.command Service.command ProcessActivity.lock_holder
+        Target.command ThreadRename.command Service.command Service.screen_command
+        ProcessActivity.lock_holder
     """,
     # Templates, such as /reset/{id}. Values are removed before the requests are counted by name.
     redact.learned: "RouteStats.name ObservedExchange.name ServedRequests.renamed_routes",
@@ -85,11 +87,17 @@ def filtered(event: Event) -> Event:
 
 
 def without_output(event: Event) -> Event | None:
-    """Return an event without what a program has printed, or None if it holds nothing else."""
+    """Return an event without its text for the screen, or None if it holds nothing else."""
     if not redact.is_enabled():
         return event
     if isinstance(event, LogLine) and event.is_output:
         return None
+    if isinstance(event, MachineActivity):
+        services = (
+            replace(used, service=replace(used.service, screen_command=""))
+            for used in event.services
+        )
+        return replace(event, services=tuple(services))
     return replace(event, last_output=()) if isinstance(event, Marker) else event
 
 

@@ -20,6 +20,7 @@ from kvtop import __version__
 from kvtop.config.settings import UsageError
 from kvtop.linux.output_files import open_for_append, open_own_file, rename_file
 from kvtop.model.events import CollectorStatus, Event, LogLine, Marker, TargetsChanged
+from kvtop.targets.public_arguments import own_arguments
 from kvtop.util import redact
 from kvtop.util.sanitize import safe_text
 
@@ -113,7 +114,7 @@ def start(path: Path, argv: list[str]) -> None:
         logger.addHandler(handler)
     # Otherwise, logging would print a traceback over the screen when the disk is full.
     logging.raiseExceptions = False
-    command = shlex.join(redact.arguments(argv))
+    command = shlex.join(own_arguments(argv))
     logging.getLogger("kvtop").info(
         "kvtop %s, PID %d, Python %s, Linux %s: %s",
         __version__, os.getpid(), platform.python_version(), platform.release(), command,

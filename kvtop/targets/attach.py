@@ -28,6 +28,7 @@ from kvtop.linux.procfs import (
 )
 from kvtop.model.events import Role, Target
 from kvtop.symbols.perf_map import has_perf_map
+from kvtop.targets.public_arguments import public_command
 from kvtop.util import redact
 from kvtop.util.process_names import safe_name
 from kvtop.util.resources import raise_if_shortage
@@ -117,7 +118,7 @@ def target_of(pid: int) -> Target:
         )
     support = python_support(pid)
     redact.learn(redact.secrets_of_environment(environment(pid)))
-    command = safe_text(redact.command_line(arguments(pid), 200), 200)
+    command = public_command(arguments(pid), 200)
     executable, started_as = _executable_and_alias(pid)
     return Target(
         f"{comm}({pid})",

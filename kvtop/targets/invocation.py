@@ -12,29 +12,32 @@ from kvtop.linux.procfs import MAX_COMM_LENGTH
 SHELLS = frozenset(("sh", "ash", "bash", "dash", "zsh", "ksh", "fish", "csh", "tcsh"))
 
 
-class _Syntax(Struct, frozen=True):
+class Syntax(Struct, frozen=True):
+    """The options of an interpreter that decide which argument is its script."""
+
     inline: str
     """A regex for the options that are followed by code instead of a script."""
     with_value: tuple[str, ...] = ()
     """The options whose value is the next argument."""
 
 
-_NODE = _Syntax("-[ep]|--eval|--print", ("-r", "--require", "--import", "--loader"))
-_PYTHON = _Syntax("-[A-Za-z]*c", ("-X", "-W"))
+_NODE = Syntax("-[ep]|-pe|--eval|--print", ("-r", "--require", "--import", "--loader"))
+_PYTHON = Syntax("-[A-Za-z]*c", ("-X", "-W"))
+_SHELL = Syntax("-[A-Za-z]*[cs][A-Za-z]{0,8}", ("-o", "-O", "--rcfile", "--init-file"))
 _INTERPRETERS = {
-    **dict.fromkeys(SHELLS, _Syntax("-[a-z]*c", ("-o", "-O", "--rcfile", "--init-file"))),
+    **dict.fromkeys(SHELLS, _SHELL),
     "python": _PYTHON,
     "pypy": _PYTHON,
     "node": _NODE,
     "nodejs": _NODE,
-    "java": _Syntax("", ("-cp", "-classpath", "--class-path", "-p", "--module-path", "--add-opens",
+    "java": Syntax("", ("-cp", "-classpath", "--class-path", "-p", "--module-path", "--add-opens",
                          "--add-exports", "--add-modules")),
-    "ruby": _Syntax("-[a-z]?e", ("-I", "-r", "-C")),
-    "perl": _Syntax("-[a-z]*[eE]", ("-I",)),
-    "php": _Syntax("-r", ("-d", "-c", "-S", "-t")),
+    "ruby": Syntax("-[a-z]{0,8}e", ("-I", "-r", "-C")),
+    "perl": Syntax("-[a-z0-9]*[eE]", ("-I",)),
+    "php": Syntax("-r", ("-d", "-c", "-S", "-t")),
 }  # fmt: skip
 _VERSION = re.compile(r"(?<=[a-z])\d[\d.]{0,8}[dmt]?$")
-_APPLICATION = re.compile(r"\[?([A-Za-z_][\w.]*+:[A-Za-z_]\w*+)(?:\(\))?\]?")
+APPLICATION = re.compile(r"\[?([A-Za-z_][\w.]*+:[A-Za-z_]\w*+)(?:\(\))?\]?")
 """Matches MODULE:OBJECT, the argument that tells an application server what to load."""
 _DESCRIPTOR = re.compile(r"/dev/stdin|/(dev|proc/\w+)/fd/\d+")
 """Matches paths of file descriptors, such as /dev/stdin, which give a script no useful name."""
@@ -78,6 +81,11 @@ class Invocation(Struct, frozen=True):
         return self.is_shell and not (self.script or self.code)
 
 
+def interpreter_syntax(program: str) -> Syntax | None:
+    """Return the syntax of a program such as python3.15, or None if it is no interpreter."""
+    return _INTERPRETERS.get(_VERSION.sub("", program))
+
+
 def parse_invocation(comm: str, command: Sequence[str]) -> Invocation:
     """Return the program and script that a process runs, given its name and command line.
 
@@ -91,7 +99,7 @@ def parse_invocation(comm: str, command: Sequence[str]) -> Invocation:
         words[:1] = "".join(words[:1]).split()[:_MAX_ARGUMENTS]
         program = _file_name(words[0]).lstrip("-").rstrip(":") if words else ""
     program = program or comm
-    syntax = _INTERPRETERS.get(_VERSION.sub("", program))
+    syntax = interpreter_syntax(program)
     if syntax is None:
         in_title = [word for word in words[1:] if word.startswith("[")]
         return Invocation(program, name=_join(program, _application(in_title)))
@@ -123,7 +131,7 @@ def _file_name(path: str) -> str:
 
 
 def _application(words: Sequence[str]) -> str:
-    return next((match[1] for word in words if (match := _APPLICATION.fullmatch(word))), "")
+    return next((match[1] for word in words if (match := APPLICATION.fullmatch(word))), "")
 
 
 def _join(name: str, application: str) -> str:

@@ -43,6 +43,7 @@ from kvtop.linux.procfs import (
 from kvtop.model.events import Service
 from kvtop.targets.attach import user_name
 from kvtop.targets.invocation import Invocation, parse_invocation
+from kvtop.targets.public_arguments import public_arguments
 from kvtop.targets.rules import ProcessSelection, cgroups_of, container_names
 from kvtop.util import redact
 from kvtop.util.bounded_dict import BoundedDict
@@ -110,6 +111,7 @@ class _Description(NamedTuple):
     name: str
     command: str
     user: str
+    screen_command: str = ""
 
 
 class _Process(Struct):
@@ -262,6 +264,7 @@ class ServiceFinder:
             unit=safe_text(main.placement.unit_path.rpartition("/")[2], _MAX_NAME_LENGTH),
             container=self._container_names.get(main.placement.container, ""),
             started=main.stat.started,
+            screen_command=main.description.screen_command,
         )
 
 
@@ -442,7 +445,8 @@ def _describe(process: _Process) -> _Description:
     if count > 1:
         secrets = redact.secrets_of_environment(environment(stat.pid))
         redact.learn(filter(" ".join(process.command[:count]).__contains__, secrets))
-    command = redact.arguments(process.command[:count], _MAX_ARGUMENT_LENGTH)
+    command = public_arguments(process.command[:count], _MAX_ARGUMENT_LENGTH)
+    for_screen = redact.arguments(process.command[:count], _MAX_ARGUMENT_LENGTH)
     name = parse_invocation(redact.text(stat.comm), command).name
     if process.invocation.script == _SUPERVISOR_MODULE:
         name = OWN_CLUSTER
@@ -450,6 +454,7 @@ def _describe(process: _Process) -> _Description:
         safe_text(name, _MAX_NAME_LENGTH),
         safe_text(" ".join(command).rstrip(), _MAX_COMMAND_LENGTH),
         "" if process.user is None else user_name(process.user),
+        safe_text(" ".join(for_screen).rstrip(), _MAX_COMMAND_LENGTH),
     )
 
 

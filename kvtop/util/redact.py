@@ -79,23 +79,11 @@ def secrets_of_environment(environment: Mapping[str, str]) -> list[str]:
     return [secret for secret in secrets if len(secret) >= _MIN_ECHOED_LENGTH]
 
 
-def command_line(argv: Sequence[str], limit: int = MAX_LENGTH) -> str:
-    """Return a command line as one text without secrets, for display.
-
-    Arguments that begin after ``limit`` characters of the result are left out.
-    """
-    shown: list[str] = []
-    length = -1
-    for argument in _redacted_arguments(argv, limit):
-        shown.append(argument)
-        length += len(argument) + 1
-        if length > limit:
-            break
-    return " ".join(shown)
-
-
 def arguments(argv: Sequence[str], limit: int = MAX_LENGTH) -> list[str]:
-    """Return the arguments, with `HIDDEN` in place of each secret, and each cut at ``limit``."""
+    """Return the arguments, with `HIDDEN` for each recognized secret, and each cut at ``limit``.
+
+    That is enough only for the screen. For a file, see `kvtop.targets.public_arguments`.
+    """
     return list(_redacted_arguments(argv, limit))
 
 

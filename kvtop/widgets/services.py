@@ -43,7 +43,7 @@ _SORT_VALUES: Mapping[str, Callable[[ServiceActivity], float | str]] = {
     "container": lambda activity: activity.service.container or "~",
     "unit": lambda activity: activity.service.unit or "~",
     "user": lambda activity: activity.service.user,
-    "command": lambda activity: activity.service.command,
+    "command": lambda activity: activity.service.shown_command,
 }
 _SORT_ORDER = "cpu", "memory", "disk", "network", "name"
 
@@ -165,7 +165,14 @@ class ServicesPane(LiveTable[ServiceActivity]):
     def filter_text(self, item: ServiceActivity) -> str:
         service = item.service
         ports = " ".join(f":{port}" for port in service.ports)
-        words = service.name, service.command, service.user, service.unit, service.container, ports
+        words = (
+            service.name,
+            service.shown_command,
+            service.user,
+            service.unit,
+            service.container,
+            ports,
+        )
         return f"{' '.join(words)} {service.pid}"
 
     @override
@@ -196,7 +203,7 @@ class ServicesPane(LiveTable[ServiceActivity]):
             "container": Cell(safe_text(service.container)),
             "unit": Cell(safe_text(service.unit), "dim"),
             "user": Cell(safe_text(service.user), "dim"),
-            "command": Cell(safe_text(service.command), "dim"),
+            "command": Cell(safe_text(service.shown_command), "dim"),
         }
 
     def _trend(self, pid: int, width: int) -> list[Span]:

@@ -73,7 +73,7 @@ def test_the_file_header_becomes_metadata() -> None:
     _, converter, _ = read(HEADER + HEADS["default"] + FRAMES)
     assert converter.metadata["hostname"] == "box"
     assert converter.metadata["os release"] == "6.1.0"
-    assert converter.metadata["cmdline"].endswith("python -c \\nfor n in range(3):\\n    print(n)")
+    assert converter.metadata["cmdline"] == "/usr/bin/perf record -F 999 -- python -c" + 5 * " ***"
     assert converter.frequency == "999 Hz"
 
 

@@ -150,7 +150,7 @@ async def test_alarms_and_log_lines_are_redacted(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("option", ["-encrypt=/pUqJrVyVRj5jsi=", "-encrypt /pUqJrVyVRj5jsi="])
 def test_consuls_gossip_key_is_redacted(option: str) -> None:
-    assert "pUq" not in redact.command_line(f"consul agent {option}".split())
+    assert "pUq" not in str(redact.arguments(f"consul agent {option}".split()))
 
 
 def test_a_name_cannot_continue_the_advice() -> None:

@@ -25,7 +25,7 @@ from tests.environment import needs_perf
 SECRET = "FAKE_0a1b2c3d4e5f"
 URL = f"postgres://app:{SECRET}@db/shop"
 ARGUMENTS = [f"--password={SECRET}", URL, "--port", "5432"]
-SHOWN = "--password=*** postgres://app:***@db/shop --port 5432"
+SHOWN = " --password=*** *** --port ***"
 PRINT_SECRETS = """
 import sys
 print("connecting to", sys.argv[2], "with", sys.argv[1].partition("=")[2], flush=True)
@@ -105,6 +105,39 @@ def test_arguments_of_a_started_command_are_redacted(tmp_path: Path, command: li
 @pytest.mark.slow
 @pytest.mark.live
 @needs_perf
+def test_an_ordinary_word_is_hidden_in_the_arguments_of_a_command_and_its_child(
+    tmp_path: Path,
+) -> None:
+    (tmp_path / "app.py").write_text("while True: pass")
+    (tmp_path / "app.sh").write_text(f'{sys.executable} app.py "$@"; true')
+
+    outputs = record(tmp_path, "--", "sh", "app.sh", "sunshine", "--code=48211")
+
+    assert [name for name, text in outputs.items() if re.search("sunshine|=48211", text)] == []
+    assert "app.py *** --code=***" in outputs["recording"]
+
+
+@pytest.mark.slow
+@pytest.mark.live
+@needs_perf
+def test_only_the_machine_screen_has_the_ordinary_arguments_of_a_service(tmp_path: Path) -> None:
+    (tmp_path / "app.py").write_text("while True: pass")
+    start = f"exec -a python {shlex.quote(sys.executable)} app.py sunshine"
+    with processes(["bash", "-c", start], cwd=tmp_path):
+        outputs = record(tmp_path, "-a")
+        with Terminal([*KVTOP, "-a", "-o", "live.kvtop"], 200, 40, tmp_path) as terminal:
+            terminal.wait_for("app.py sunshine")
+            terminal.keys("q")
+            terminal.wait_exit()
+    outputs["live"] = gzip.decompress((tmp_path / "live.kvtop").read_bytes()).decode()
+
+    assert [name for name, text in outputs.items() if "sunshine" in text] == []
+    assert "app.py ***" in outputs["live"]
+
+
+@pytest.mark.slow
+@pytest.mark.live
+@needs_perf
 def test_name_of_a_child_is_redacted(tmp_path: Path) -> None:
     short_secret = SECRET[:9]  # A name has at most 15 characters.
     script = f"(printf token={short_secret} >/proc/self/comm; while :; do :; done) & wait"
@@ -159,10 +192,12 @@ def test_screen_and_saved_files_hold_no_secret(tmp_path: Path, command: list[str
 
 
 @pytest.mark.live
-def test_secret_is_hidden_before_the_command_line_is_shortened() -> None:
+async def test_secret_is_hidden_before_the_command_line_is_shortened() -> None:
     url = f"postgres://app:{SECRET * 20}@db"
-    with processes(["bash", "-c", "echo; read", url]) as (process,):
+    with processes(["bash", "-c", 'echo; exec cat - "$0"', url]) as (process,):
         assert process.stdout is not None and process.stdout.readline()
+
+        await until(lambda: target_of(process.pid).command.startswith("cat"))
 
         assert target_of(process.pid).command.endswith("postgres://app:***…")
 

@@ -99,22 +99,26 @@ ORDINARY = [
 ]
 
 
+def on_screen(argv: list[str]) -> str:
+    return " ".join(redact.arguments(argv))
+
+
 @pytest.mark.parametrize("template", COMMANDS)
 def test_secret_argument_is_hidden_and_the_rest_is_kept(template: str) -> None:
     argv = template.format(SECRET).split()
 
-    shown = redact.command_line(argv)
+    shown = on_screen(argv)
 
     assert shown == template.format("***")
 
 
 def test_an_ordinary_word_after_p_may_be_the_password_of_an_unknown_program() -> None:
-    assert redact.command_line(["sync-shop", "-p", "sunshine", "all"]) == "sync-shop -p *** all"
+    assert on_screen(["sync-shop", "-p", "sunshine", "all"]) == "sync-shop -p *** all"
 
 
 @pytest.mark.parametrize("template", COMMANDS)
 def test_secret_in_a_process_title_or_script_is_hidden(template: str) -> None:
-    assert SECRET not in redact.command_line([template.format(SECRET)])
+    assert SECRET not in on_screen([template.format(SECRET)])
 
 
 @pytest.mark.parametrize("command", ORDINARY)
@@ -280,7 +284,7 @@ def test_hostile_input_does_not_hang() -> None:
 def test_secret_of_the_command_is_hidden_as_a_bare_argument_of_its_child() -> None:
     apply_global_options(Config(command=("deploy.sh", "--token", SECRET)))
 
-    assert redact.command_line(["upload", SECRET, "site"]) == "upload *** site"
+    assert on_screen(["upload", SECRET, "site"]) == "upload *** site"
 
 
 @pytest.mark.parametrize(
@@ -297,7 +301,7 @@ def test_secret_of_the_command_is_hidden_as_a_bare_argument_of_its_child() -> No
     ],
 )
 def test_token_without_a_name_is_hidden(command: str, shown: str) -> None:
-    assert redact.command_line(command.split()) == shown
+    assert on_screen(command.split()) == shown
 
 
 @pytest.mark.parametrize("template", COMMANDS)
@@ -318,7 +322,7 @@ def test_secrets_of_the_environment_are_hidden_and_its_settings_are_not(
     apply_global_options(Config())
 
     command = ["postgres", "db,wonderland7", "looking-glass", "postgres", "argon2", "postgres.conf"]
-    assert redact.command_line(command) == "postgres db,*** *** *** argon2 postgres.conf"
+    assert on_screen(command) == "postgres db,*** *** *** argon2 postgres.conf"
 
 
 def test_switch_turns_everything_off(monkeypatch: pytest.MonkeyPatch) -> None:

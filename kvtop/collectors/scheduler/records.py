@@ -22,8 +22,7 @@ from kvtop.model.events import (
     ThreadRename,
     ThreadStart,
 )
-from kvtop.util import redact
-from kvtop.util.sanitize import safe_text
+from kvtop.targets.public_arguments import public_command
 
 RECORD_COARSE_SLICE, RECORD_FINE_SLICE, RECORD_FORK, RECORD_EXEC, RECORD_EXIT = range(2, 7)
 SLICE_HEADER = struct.Struct(f"=BB?x3I6Q{WAIT.size}s")
@@ -181,4 +180,4 @@ def process_and_user(data: bytes) -> tuple[int, int]:
 def _command_line(data: bytes) -> str:
     # A truncated argument is left out, because the part that marks it as a secret may be missing.
     *arguments, _ = os.fsdecode(data).split("\0")
-    return safe_text(redact.command_line(arguments, _MAX_COMMAND_LENGTH), _MAX_COMMAND_LENGTH)
+    return public_command(arguments, _MAX_COMMAND_LENGTH)

@@ -28,9 +28,9 @@ from kvtop.config.units import MILLISECONDS
 from kvtop.linux.procfs import EVERY_PID
 from kvtop.model.events import TASK_CLOCK
 from kvtop.targets.attach import AttachError
+from kvtop.targets.public_arguments import note_own_command, public_command
 from kvtop.util import redact
 from kvtop.util.formatting import plural
-from kvtop.util.sanitize import safe_text
 lazy from kvtop.session.selection import select_targets
 
 _DESCRIPTION = """\
@@ -183,7 +183,8 @@ def _repeat(options: StatOptions, repeats: int) -> tuple[list[Measurement], int]
 
 def _describe(options: StatOptions) -> str:
     if not options.pids:
-        return f"'{safe_text(redact.command_line(options.command), _MAX_TARGET_LENGTH)}'"
+        note_own_command(options.command)
+        return f"'{public_command(options.command, _MAX_TARGET_LENGTH)}'"
     first, *others = options.pids
     if first == EVERY_PID:
         return "the whole machine"

@@ -33,6 +33,13 @@ class Service(Struct, frozen=True):
     """The name of the service's container, or else the short ID; empty outside of a container."""
     started: float = 0.0
     """When the main process started, in seconds since boot, for detecting PID reuse."""
+    screen_command: str = ""
+    """The command line with all arguments but recognized secrets. No file or report has it."""
+
+    @property
+    def shown_command(self) -> str:
+        """The most complete command line that is known. Only for the screen."""
+        return self.screen_command or self.command
 
 
 class ServiceActivity(Struct, frozen=True):

@@ -20,7 +20,7 @@ from kvtop.model.profile.languages.python import PYTHON
 from kvtop.model.profile.languages.ruby import RUBY
 
 _INTERPRETER_OPTIONS_WITH_VALUE = "-X", "-W", "-r", "--require", "--import", "--loader", "-d"
-_APPLICATION_OPTIONS = "-A", "--app", "--module", "--wsgi", "--pyargs"
+APPLICATION_OPTIONS = "-A", "--app", "--module", "--wsgi", "--pyargs"
 """The options with which Celery, Flask, uWSGI and pytest are given a module."""
 _MODULE = re.compile(r"(?P<package>\w+)(\.\w+)*(?P<attribute>:[A-Za-z_][\w.]*(\(.*)?)?")
 """Matches a module, or an object reference such as ``shop.wsgi:app``."""
@@ -71,7 +71,7 @@ def launch_command(command: str) -> LaunchCommand:
     return LaunchCommand(
         _program(script),
         _INSTALLED_SCRIPT.fullmatch(script) is not None,
-        frozenset(match["package"] for before, match in modules if before in _APPLICATION_OPTIONS),
+        frozenset(match["package"] for before, match in modules if before in APPLICATION_OPTIONS),
         frozenset(match["package"] for _, match in modules if match["attribute"]),
         frozenset(_base_name(word) for before, word in pairs if "-" not in (before[:1], word[:1])),
     )

@@ -193,7 +193,7 @@ def _machine(machine: MachineActivity, is_full: bool) -> dict[str, Any]:
 def _service(activity: ServiceActivity) -> dict[str, Any]:
     service = activity.service
     return {
-        **_fields(service),
+        **{name: value for name, value in _fields(service).items() if name != "screen_command"},
         **{name: getattr(activity, name) for name in _SERVICE_KEYS},
         **{name: getattr(activity, name) if activity.has_io else None for name in _IO_KEYS},
     }
