@@ -272,6 +272,11 @@ def copy_to_memory(descriptor: int, size: int) -> int:
     return copy
 
 
+def is_on_overlayfs(descriptor: int) -> bool:
+    """Return whether an open file is on overlayfs."""
+    return _file_system_type(descriptor) == _OVERLAYFS
+
+
 def _file_system_type(descriptor: int) -> int:
     # struct statfs starts with f_type, and takes 120 bytes on 64-bit machines.
     buffer = (ctypes.c_ulong * 32)()

@@ -17,7 +17,7 @@ from io import FileIO
 from math import inf
 
 from kvtop.linux import gateway
-from kvtop.linux.procfs import namespace_pid
+from kvtop.linux.procfs import namespace_pid, read_stat
 
 UNREADABLE_DIRECTORY = "/dev/null"
 """The directory that replaces /tmp in perf map paths, so that perf cannot open them."""
@@ -36,6 +36,8 @@ because stale entries can lie between the address and the start of its function.
 _MIN_ENTRIES_TO_RESORT = 64  # Fewer are inserted one by one.
 _FINGERPRINT_BYTES = 256
 _REOPEN_SECONDS = 1.0
+_CLOCK_ERROR_SECONDS = 1.0
+"""Some file systems round their times down to whole seconds."""
 
 _Entry = tuple[int, int, bytes]
 """A line of a perf map: (sequence number, end address, name). Later lines have higher numbers."""
@@ -62,8 +64,18 @@ def _open_map(pid: int) -> FileIO | None:
     if gateway.context_of(pid).shares_root and not os.path.lexists(path):
         return None
     with suppress(OSError):
-        return FileIO(gateway.open_private_file(pid, path, _MAX_BYTES))
+        file = FileIO(gateway.open_private_file(pid, path, _MAX_BYTES))
+        if not _is_older_than(file, pid):
+            return file
+        file.close()
     return None
+
+
+def _is_older_than(file: FileIO, pid: int) -> bool:
+    """Return whether a map was left by an earlier process of this PID. No runtime removes it."""
+    age = time.time() - os.fstat(file.fileno()).st_mtime
+    written_at = time.clock_gettime(time.CLOCK_BOOTTIME) - age
+    return (stat := read_stat(pid)) is not None and written_at < stat.started - _CLOCK_ERROR_SECONDS
 
 
 class PerfMap:

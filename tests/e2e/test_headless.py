@@ -34,7 +34,7 @@ os.execv(REAL, ["perf", *sys.argv[1:]])
 
 PERF_SCRIPT_FAILS = """
 import os, sys
-if sys.argv[1] == "script":
+if "script" in sys.argv[1:4]:
     sys.exit("Error: the moon has no symbols")
 os.execv(REAL, ["perf", *sys.argv[1:]])
 """

@@ -26,7 +26,7 @@ pytestmark = [pytest.mark.live, needs_perf]
 BUSY = "sh", "-c", "while :; do :; done"
 SLOW_PERF_SCRIPT = """
 import os, select, sys, time
-if sys.argv[1] == "script":
+if "script" in sys.argv[1:4]:
     end_of_input = select.poll()
     end_of_input.register(0, select.POLLHUP)
     end_of_input.poll()

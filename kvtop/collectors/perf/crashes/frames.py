@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack, closing, suppress
 
 from kvtop.collectors.perf import pipe
+from kvtop.collectors.perf.command import LIVE_SCRIPT
 from kvtop.collectors.perf.crashes.fatal_signals import FatalSignal
 from kvtop.collectors.perf.crashes.files import CrashFiles
 from kvtop.collectors.perf.pipe import EventAttr, MmapRecord
@@ -82,7 +83,7 @@ async def crash_frames(
         resources.callback(os.close, stream)
         os.write(stream, b"".join((_stream_header(), *records, _sample(fatal, mappings))))
         os.lseek(stream, 0, os.SEEK_SET)
-        command = "perf", "script", "-i", "-", *_SCRIPT_OPTIONS
+        command = *LIVE_SCRIPT, *_SCRIPT_OPTIONS
         _, text, _ = await output_of(command, _SECONDS_FOR_PERF, stdin=stream)
         lines = [line for line in reversed(text.split("\n")) if line.startswith("\t")]
         lines = await asyncio.to_thread(_with_signal_handlers, symbols, pid, lines[-_MAX_DEPTH:])

@@ -36,6 +36,7 @@ from kvtop.collectors.perf.rewriter.synthetic_records import (
     prefix_event_name,
 )
 from kvtop.linux.procfs import live_task
+from kvtop.symbols.perf_map import UNREADABLE_DIRECTORY
 from kvtop.util.bounded_dict import BoundedDict
 
 RecordFilter = Callable[[list[Record]], list[Record]]
@@ -48,6 +49,7 @@ _CALLCHAIN_POLL_INTERVAL = 1.0
 _ATTACH_POLL_INTERVAL = 0.05
 _MAX_TRACKED_EXECS = 4096
 _MAX_TRACKED_FULL_COPIES = 4096
+_RESERVED_DIRECTORIES = b"/proc/", f"{UNREADABLE_DIRECTORY}/".encode()
 _COMM_IDS = struct.Struct("=II")  # the PID and TID with which a COMM record begins
 
 
@@ -278,12 +280,12 @@ class Rewriter:
 
 
 def _impersonates_substitute(record: Record) -> bool:
-    """Return whether a mapping's path is under /proc, and could spoof a `SubstituteFiles` path.
+    """Return whether a mapping's path could spoof a substitute file or a perf map.
 
-    A process can only map such a path by mounting something over /proc.
+    A process can only map such a path by mounting something over /proc or /dev.
     """
     mapped = pipe.read_mmap2(record.data) if record.type == pipe.MMAP2 else None
-    return mapped is not None and mapped.filename.startswith(b"/proc/")
+    return mapped is not None and mapped.filename.startswith(_RESERVED_DIRECTORIES)
 
 
 def _mappings_that_perf_misses(comm: Record, attr: EventAttr | None) -> Iterable[Record]:
