@@ -1,27 +1,39 @@
-"""Keeps the private data of other users' servers out of a run.
+"""Keeps out of a run what the targets' owner could not have read.
 
-kvtop follows a target's calls into servers that nobody asked it to profile, and root may hand the
-result to the target's owner. So whatever is read from such a server passes through this module
-before it becomes an event. Secrets are a separate matter: see `kvtop.model.text_filter`.
+Root may hand a recording to that owner. It holds the processes that root has selected, and the
+children that root or the owner could inspect. Two kinds of process get into a run although nobody
+has asked for them:
 
-A process is private unless it is known to have the targets' owner. For a private process, a run
-keeps the name and PID, times, counters and thread states, and the names and locations of functions.
+- A server that a target calls. Unless it has the targets' owner, `Privacy` keeps only its name and
+  PID, times, counters and thread states, and the names and locations of its functions.
+- A descendant that belongs to another user, or to which an ordinary user has given more privileges,
+  as with sudo. `ForeignProcesses` keeps only its name and PID, times and thread states.
+
+Secrets are a separate matter: see `kvtop.model.text_filter`.
 """
 
 from __future__ import annotations
 
+import threading
 import time
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence, Set
+from math import inf
 from operator import attrgetter
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from kvtop.collectors.requests.records import Exchange
-from kvtop.linux.process_owner import Owner, owner_of
+from kvtop.linux.listeners import ListeningSocket
+from kvtop.linux.process_owner import ROOT, Owner, owner_of, privileges_of, user_of
+from kvtop.linux.procfs import process_exists, process_of, read_stat
 from kvtop.model.events import (
     UNIX_SOCKET,
+    CrashStack,
+    Event,
+    LateFrames,
     LifeEvent,
     OnFile,
     OnFutex,
@@ -29,17 +41,26 @@ from kvtop.model.events import (
     OnTimer,
     OutboundActivity,
     ProcessActivity,
+    RuntimeSampleBatch,
+    SampleBatch,
     StackSample,
     ThreadExit,
     ThreadInterval,
     ThreadObservations,
     ThreadRename,
+    ThreadStart,
+    WaitBatch,
     WaitObject,
 )
+from kvtop.model.events.trace import TraceReading
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.languages.javascript import REGEX_PREFIX
 from kvtop.model.profile.runtime_frames import COLLECTOR_THREADS
 from kvtop.model.profile.stacks import StackTable
+from kvtop.targets.attach import user_name
+from kvtop.targets.services import users_of_services
+from kvtop.util.bounded_dict import BoundedDict
+from kvtop.util.scheduler import Job
 
 PRIVATE = "[private]"
 """The placeholder that replaces a redacted name."""
@@ -57,6 +78,16 @@ _PRIVATE_OBJECTS: dict[type, WaitObject] = {
 _ENDED = attrgetter("ended")
 _REGEX_NAMES = REGEX_PREFIX, "RegExp.>", "RegExp.<"
 """Prefixes of V8's symbols for compiled regexes. Newer versions use the last two."""
+_MAX_REMEMBERED = 8192
+"""How many descendants to remember. Samples and events still arrive for a few seconds after a
+process exits, when it can no longer be looked up. The tracer reports bursts of 4,000 forks.
+"""
+_MAX_ANCESTORS = 64
+_OWNER_SEARCH_SECONDS = 0.5, 5.0
+"""The shortest and longest pause, in seconds, between throttled searches for the service's owner.
+An excluded user's processes trigger these searches, so without throttling that user could keep
+kvtop busy.
+"""
 
 
 class Privacy:
@@ -167,7 +198,220 @@ class Privacy:
         return tuple(result)
 
 
-def with_private_threads(observations: ThreadObservations, pids: Set[int]) -> ThreadObservations:
+class _Descendant(Struct):
+    """What was last known about a process. /proc forgets it when the process exits."""
+
+    parent: int = 0
+    """The process that has started it, even if it has been adopted since. 0 if unknown."""
+    uids: frozenset[int] = frozenset()
+    """Empty if it was never seen."""
+    has_been_elevated: bool = False
+    """Whether it has ever gained privileges. A later program could still hold what it has read."""
+    may_be_elevated: bool = False
+    """Whether perf has seen it gain privileges, and it has exited before /proc could tell."""
+    started: float | None = None
+    read_at: float = -inf
+
+
+class ForeignProcesses:
+    """The descendants of the selected processes whose data must be left out.
+
+    The selected processes have one owner apart from root. A descendant is foreign if
+
+    - it runs as another ordinary user, as a cron job does;
+    - an ordinary user has started it with more privileges, as passwd or sudo; or
+    - it runs as root below an ordinary user's process, as the command of sudo does.
+
+    Any thread may use this object.
+    """
+
+    def __init__(
+        self,
+        selected: Iterable[int],
+        warn: Callable[[str], None],
+        sockets: frozenset[ListeningSocket] = frozenset(),
+        is_command: bool = False,
+    ) -> None:
+        """Track the descendants of the ``selected`` PIDs.
+
+        ``warn`` is called when some kind of process is first excluded, or later included.
+        ``sockets`` are the listening sockets by which the service was selected.
+
+        The owner of a root server is the user of its workers. With ``is_command``, the owner is the
+        first user that root's command switches to, as runuser does.
+        """
+        self._sockets = sockets
+        self._warn = warn
+        self._is_command = is_command
+        self._lock = threading.RLock()
+        self._selected: set[int] = set()
+        self._has_selected_root = self._has_selected_elevated = False
+        self._own_users = {ROOT}
+        self._left_out_users: set[int] = set()
+        self._search_job = Job(*_OWNER_SEARCH_SECONDS)
+        self._known = BoundedDict[int, _Descendant](_MAX_REMEMBERED)
+        self._pid_of_thread = BoundedDict[int, int](_MAX_REMEMBERED)
+        self._foreign_tickets = BoundedDict[int, None](_MAX_REMEMBERED)
+        self.select(selected)
+
+    def select(self, pids: Iterable[int]) -> None:
+        """Add processes that the user has asked for, such as new matches of a name."""
+        with self._lock:
+            for pid in pids:
+                if (privileges := privileges_of(pid)) is not None:
+                    self._selected.add(pid)
+                    self._own_users |= privileges.uids | {user_of(pid) or ROOT}
+                    self._has_selected_root |= ROOT in privileges.uids
+                    self._has_selected_elevated |= privileges.is_elevated
+
+    def note_user(self, pid: int, user: int) -> None:
+        """Remember the real user that the kernel has reported for a process."""
+        with self._lock:
+            process = self._known.use(pid, _Descendant)
+            process.uids, process.read_at = frozenset((user,)), -inf
+
+    def __contains__(self, pid: object) -> bool:
+        """Return whether a process, running or recently exited, must be left out."""
+        if not isinstance(pid, int):
+            return False
+        with self._lock:
+            process = self._look_up(pid)
+            if self._has_gained_privileges(pid, process):
+                self._warn_once(ROOT, "Processes that gain privileges, as under sudo,", pid)
+                return True
+            others = () if pid in self._selected else self._users_of(process) - self._own_users
+            return any(self._is_other_user(user, pid, process) for user in others)
+
+    def filtered(self, event: Event, table: StackTable) -> Event | None:
+        """Return an event without the data of foreign processes, or None if nothing is left."""
+        match event:
+            case CrashStack() if event.pid in self:
+                return None
+            case SampleBatch() | RuntimeSampleBatch() | WaitBatch():
+                return replace(event, samples=self._own_samples(event.samples, table))
+            case LateFrames():
+                own = (late for late in event.frames if late.ticket not in self._foreign_tickets)
+                return replace(event, frames=tuple(own))
+            case ThreadObservations():
+                self._note_life_events(event.life_events)
+                foreign = self._among(each.pid for each in (*event.intervals, *event.life_events))
+                return _with_private_threads(event, foreign) if foreign else event
+            case TraceReading():
+                rows = (row for row in event.rows if getattr(row, "pid", None) not in self)
+                return replace(event, rows=tuple(rows))
+        return event
+
+    def _among(self, pids: Iterable[int]) -> set[int]:
+        return set(filter(self.__contains__, dict.fromkeys(pids)))
+
+    def _own_samples(
+        self, samples: Sequence[StackSample], table: StackTable
+    ) -> tuple[StackSample, ...]:
+        foreign = self._among(sample.pid for sample in samples)
+        for stack in {sample.stack for sample in samples if sample.pid in foreign}:
+            tickets = (table.frame(frame).ticket for frame in table.frames(stack))
+            self._foreign_tickets.update(dict.fromkeys(filter(None, tickets)))
+        return tuple(sample for sample in samples if sample.pid not in foreign)
+
+    def _note_life_events(self, events: Iterable[LifeEvent]) -> None:
+        with self._lock:
+            for event in events:
+                if event.tid != event.pid:
+                    self._pid_of_thread[event.tid] = event.pid
+                    continue
+                self._pid_of_thread.pop(event.tid, None)
+                process = self._known.use(event.pid, _Descendant)
+                process.read_at = -inf
+                if isinstance(event, ThreadStart) and (creator := event.creator):
+                    process.parent = self._pid_of_thread.get(creator) or process_of(creator)
+                elif isinstance(event, ThreadRename):
+                    process.may_be_elevated |= event.gains_privileges
+
+    def _look_up(self, pid: int, is_ancestor: bool = False) -> _Descendant:
+        process, now = self._known.use(pid, _Descendant), time.monotonic()
+        # Root can switch to another user at any time. Others need an exec, which is announced.
+        may_be_cached = is_ancestor or ROOT not in process.uids
+        if may_be_cached and now - process.read_at < RECHECK_SECONDS:
+            return process
+        process.read_at = now
+        if (privileges := privileges_of(pid)) is None or (stat := read_stat(pid)) is None:
+            return process
+        if process.started not in (None, stat.started):  # The PID has been reused.
+            process = self._known[pid] = _Descendant(read_at=now)
+            self._selected.discard(pid)
+        process.uids, process.started = privileges.uids, stat.started
+        process.parent = process.parent or stat.parent
+        process.has_been_elevated |= privileges.is_elevated and not self._has_selected_elevated
+        process.may_be_elevated &= stat.has_begun_exit  # /proc has the answer until then.
+        return process
+
+    def _lineage(self, pid: int) -> list[_Descendant]:
+        """Return a process and its ancestors up to a selected one, or [] if that is unknown."""
+        lineage: list[_Descendant] = []
+        while pid and len(lineage) < _MAX_ANCESTORS:
+            lineage.append(self._look_up(pid, is_ancestor=True))
+            if pid in self._selected:
+                return lineage
+            pid = lineage[-1].parent
+        return []
+
+    def _has_gained_privileges(self, pid: int, process: _Descendant) -> bool:
+        if process.has_been_elevated:
+            return True
+        if process.uids and ROOT not in process.uids and not process.may_be_elevated:
+            return False
+        if not (lineage := self._lineage(pid)):
+            return ROOT in process.uids and not self._has_selected_root
+        if any(each.has_been_elevated for each in lineage):
+            return True
+        is_below_user = any(each.uids and ROOT not in each.uids for each in lineage)
+        return is_below_user and (
+            ROOT in process.uids or any(each.may_be_elevated for each in lineage)
+        )
+
+    def _users_of(self, process: _Descendant) -> frozenset[int]:
+        """Return a process's user IDs. One that was never seen is taken to have its parent's."""
+        for _ in range(_MAX_ANCESTORS):
+            if process.uids or not process.parent:
+                break
+            process = self._look_up(process.parent, is_ancestor=True)
+        return process.uids
+
+    def _is_other_user(self, user: int, pid: int, process: _Descendant) -> bool:
+        if self._is_command:
+            if ROOT in self._users_of(process):
+                return False  # It only acts for that user, as sudo does at its start.
+            commands = [self._look_up(each).uids for each in list(self._selected)]
+            if self._own_users == {ROOT} or {user} in commands:
+                self._own_users.add(user)
+        elif user in self._left_out_users or not process_exists(pid):
+            self._search_job.run_if_due(self._find_owner)
+        else:
+            self._find_owner()
+        if user in self._own_users:
+            return False
+        subject = f"Child processes of user {user_name(user)} are another service, and"
+        self._warn_once(user, subject, pid)
+        return True
+
+    def _warn_once(self, user: int, subject: str, pid: int) -> None:
+        if user not in self._left_out_users and process_exists(pid):
+            self._left_out_users.add(user)
+            self._warn(f"{subject} are left out: attach to PID {pid} to see it.")
+
+    def _find_owner(self) -> None:
+        # A master may start its first worker, or give up root, only after kvtop has attached.
+        if self._own_users != {ROOT}:
+            return
+        if len(users := users_of_services(list(self._selected), self._sockets)) != 1:
+            return
+        (user,) = users
+        self._own_users.add(user)
+        if user in self._left_out_users:
+            self._warn(f"Processes of user {user_name(user)} were left out until one was a worker.")
+
+
+def _with_private_threads(observations: ThreadObservations, pids: Set[int]) -> ThreadObservations:
     """Redact the command lines, thread names and awaited objects of the processes ``pids``."""
     intervals = (
         _private_interval(interval) if interval.pid in pids else interval

@@ -21,6 +21,9 @@ CAP_SETGID = 1 << 6
 CAP_SETUID = 1 << 7
 CAP_SYS_PTRACE = 1 << 19
 CAP_SYS_ADMIN = 1 << 21
+_CAPABILITIES_WITHOUT_ACCESS = 1 << 10 | 1 << 14 | 1 << 23 | 1 << 24
+"""What servers are given to bind a low port, lock memory, and raise their priority or limits:
+CAP_NET_BIND_SERVICE, CAP_IPC_LOCK, CAP_SYS_NICE and CAP_SYS_RESOURCE."""
 _ENTRY_64, _ENTRY_32 = struct.Struct("=QQ"), struct.Struct("=II")
 """An entry of the auxiliary vector: its type and its value."""
 
@@ -110,6 +113,19 @@ def user_who_gained_privileges(auxv: bytes) -> int | None:
     """
     entries = parse_auxv(auxv)
     return entries.get(_AT_UID) if entries.get(_AT_SECURE) else None
+
+
+def has_gained_access(auxv: bytes, capabilities: int) -> bool:
+    """Return whether an ordinary user has executed a program that may read more than that user.
+
+    ``capabilities`` is the permitted set of the process.
+    """
+    if not user_who_gained_privileges(auxv):
+        return False
+    entries = parse_auxv(auxv)
+    real_ids = entries.get(_AT_UID), entries.get(_AT_GID)
+    is_set_id = real_ids != (entries.get(_AT_EUID), entries.get(_AT_EGID))
+    return is_set_id or bool(capabilities & ~_CAPABILITIES_WITHOUT_ACCESS)
 
 
 def parse_auxv(auxv: bytes) -> dict[int, int]:

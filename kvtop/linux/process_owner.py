@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterable, Iterator
 
 from msgspec import Struct, field
 
-from kvtop.linux.credentials import user_who_gained_privileges
+from kvtop.linux.credentials import has_gained_access, user_who_gained_privileges
 from kvtop.linux.procfs import live_task, proc_bytes, proc_link, proc_text, read_stat
 
 ROOT = 0
@@ -50,6 +50,25 @@ def user_of(pid: int) -> int | None:
     if any(uids):
         return next(uid for uid in uids if uid != ROOT)
     return user_who_gained_privileges(proc_bytes(f"{live_task(pid)}/auxv")) or ROOT
+
+
+class Privileges(Struct, frozen=True):
+    """What decides who could read a process's data."""
+
+    uids: frozenset[int]
+    is_elevated: bool = False
+    """Whether an ordinary user has started it as a setuid or setgid program, or one with file
+    capabilities that give access to more data."""
+
+
+def privileges_of(pid: int) -> Privileges | None:
+    """Return the privileges of a process, or None if it has exited."""
+    auxv, uids = proc_bytes(f"{live_task(pid)}/auxv"), _uids(pid)
+    is_elevated = False
+    if user_who_gained_privileges(auxv):
+        permitted = proc_text(f"{pid}/status").partition("\nCapPrm:")[2].partition("\n")[0]
+        is_elevated = has_gained_access(auxv, int(permitted or "0", 16))
+    return Privileges(frozenset(uids), is_elevated) if uids else None
 
 
 def within_budget(pids: Iterable[int], cpu_seconds: float) -> Iterator[int]:

@@ -3,14 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable, Coroutine
 from importlib import import_module
 from typing import override
 
 from kvtop.collectors.perf.errors import PerfSupport, probe
+from kvtop.collectors.privacy import ForeignProcesses
 from kvtop.collectors.target_watch import TargetWatch
 from kvtop.config.settings import Config, NoTargetError
-from kvtop.model.events import Event, SampleBatch, Target, ThreadObservations
+from kvtop.model.events import (
+    TARGETS,
+    CollectorStatus,
+    Event,
+    Health,
+    LogLine,
+    SampleBatch,
+    Target,
+    ThreadObservations,
+)
 from kvtop.session.jobs import check_options
 from kvtop.session.live import LiveSession
 from kvtop.targets.attach import AttachError
@@ -24,6 +35,8 @@ class ProcessTreeSession(LiveSession):
     def __init__(self, config: Config) -> None:
         super().__init__(config)
         self._watch: TargetWatch | None = None
+        self._foreign_pids: ForeignProcesses | None = None
+        self._warnings: list[str] = []
 
     async def _probe_perf_during[Found](
         self, find: Callable[[], Coroutine[None, None, Found]]
@@ -41,12 +54,25 @@ class ProcessTreeSession(LiveSession):
         return perf, found
 
     def emit(self, event: Event) -> None:
-        """Apply an event, and look for new child processes in its samples and traced forks."""
+        """Apply an event, and look for new child processes in its samples and traced forks.
+
+        The data of foreign descendants is left out.
+        """
+        if self._foreign_pids is not None:
+            if (own := self._foreign_pids.filtered(event, self.state.table)) is None:
+                return
+            event = own
         if isinstance(event, SampleBatch) and self._watch is not None:
             self._watch.add_sampled(event.samples)
         super().emit(event)
         if isinstance(event, ThreadObservations) and self._watch is not None:
             self._watch.add_life_events(event.life_events)
+        if self._warnings:
+            text = " ".join(self._warnings)
+            self._warnings.clear()
+            super().emit(LogLine(time.monotonic(), TARGETS, "warning", text))
+            # A report has no log, and the diagnosis must not call a parent idle.
+            super().emit(CollectorStatus(time.monotonic(), TARGETS, Health.DEGRADED, text))
 
     @override
     def _retarget(self, targets: tuple[Target, ...]) -> None:

@@ -3,33 +3,19 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Container, Sequence
-
-from msgspec.structs import replace
+from collections.abc import Sequence
 
 from kvtop.collectors.peers.members import ConnectedMembers
-from kvtop.collectors.privacy import with_private_threads
 from kvtop.collectors.target_watch import TargetWatch
 from kvtop.config.settings import Config
 from kvtop.model.events import (
-    TARGETS,
-    Batch,
-    CollectorStatus,
-    CrashStack,
-    Event,
-    Health,
-    LogLine,
-    StackSample,
     Target,
     TargetsChanged,
-    ThreadObservations,
-    UpstreamBatch,
 )
 from kvtop.session.base import Step
 from kvtop.session.plan import CollectorPlan
 from kvtop.session.process_tree import ProcessTreeSession
 from kvtop.session.selection import select_targets, selection
-from kvtop.targets.services import ForeignProcesses
 from kvtop.util.formatting import plural
 
 PLAN = CollectorPlan(is_attached=True)
@@ -44,9 +30,7 @@ class ProgramSession(ProcessTreeSession):
 
     def __init__(self, config: Config) -> None:
         super().__init__(config)
-        self._foreign_pids: Container[int] = ()
         self._unprofiled_pids: tuple[int, ...] = ()
-        self._warnings: list[str] = []
 
     async def start(self) -> None:
         """Find the targets, and launch the collectors."""
@@ -90,11 +74,10 @@ class ProgramSession(ProcessTreeSession):
         self.collectors.launch_process_monitors()
         self.is_measuring = True
         await self._report_opened()
-        foreign_pids = self._foreign_pids
         self.collectors.tracing.launch(
             requests=traces_requests,
             unprofiled_pids=self._unprofiled_pids,
-            foreign_pids=foreign_pids if isinstance(foreign_pids, ForeignProcesses) else None,
+            foreign_pids=self._foreign_pids,
         )
         self.collectors.tasks.launch(watch)
 
@@ -105,32 +88,6 @@ class ProgramSession(ProcessTreeSession):
         found = Step(plural(len(state.targets), "process", "processes"), is_done=True)
         has_data = state.activity.machine or not state.is_perf_starting
         return () if has_data else [found, *self._perf_steps]
-
-    def emit(self, event: Event) -> None:
-        """Apply an event, without the private data of descendants that belong to other users."""
-        if isinstance(event, CrashStack) and event.pid in self._foreign_pids:
-            return
-        if isinstance(event, Batch) and not isinstance(event, UpstreamBatch):
-            event = replace(event, samples=self._without_foreign_samples(event.samples))
-        if isinstance(event, ThreadObservations) and (foreign := self._foreign_pids_in(event)):
-            event = with_private_threads(event, foreign)
-        super().emit(event)
-        if self._warnings:
-            text = " ".join(self._warnings)
-            self._warnings.clear()
-            super().emit(LogLine(time.monotonic(), TARGETS, "warning", text))
-            # A report has no log, and the diagnosis must not call a parent idle.
-            super().emit(CollectorStatus(time.monotonic(), TARGETS, Health.DEGRADED, text))
-
-    def _foreign_pids_in(self, event: ThreadObservations) -> set[int]:
-        pids = {interval.pid for interval in event.intervals}
-        pids.update(life_event.pid for life_event in event.life_events)
-        pids.difference_update(target.pid for target in self.state.targets.values())
-        return {pid for pid in pids if pid in self._foreign_pids}
-
-    def _without_foreign_samples(self, samples: tuple[StackSample, ...]) -> tuple[StackSample, ...]:
-        own = {pid for pid in {sample.pid for sample in samples} if pid not in self._foreign_pids}
-        return tuple(sample for sample in samples if sample.pid in own)
 
 
 def _title(selected: Sequence[Target]) -> str:

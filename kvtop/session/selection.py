@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from kvtop.collectors.privacy import ForeignProcesses
 from kvtop.config.settings import Config
 from kvtop.linux.procfs import descendants
 from kvtop.model.events import Target
 from kvtop.targets.attach import attachable, children, member_target, resolve
 from kvtop.targets.rules import MAX_TARGETS, ProcessSelection, find
-from kvtop.targets.services import ForeignProcesses
 
 
 def selection(config: Config) -> ProcessSelection:
@@ -33,8 +33,8 @@ class SelectedTargets(NamedTuple):
     """The processes that are selected at the start of a run."""
 
     targets: tuple[Target, ...]
-    foreign_pids: Container[int]
-    """The children that belong to other users."""
+    foreign_pids: ForeignProcesses | None
+    """The children that are left out. None for a cgroup, all of whose processes are selected."""
     unprofiled_pids: tuple[int, ...]
     """The PIDs beyond the limit on targets. Their requests are still counted."""
 
@@ -45,7 +45,7 @@ def select_targets(config: Config, warn: Callable[[str], None]) -> SelectedTarge
     matches = find(criteria)
     selected = resolve(matches.pids)
     room = max(0, MAX_TARGETS - len(selected))
-    foreign_pids: Container[int] = ()
+    foreign_pids = None
     # A cgroup already includes the children of its processes.
     found = []
     if not criteria.is_group:
@@ -60,7 +60,7 @@ def select_targets(config: Config, warn: Callable[[str], None]) -> SelectedTarge
         count = len(descendants(*matches.pids))
         warn(f"Only {room} of {count:,} child processes are profiled.")
         all_children = descendants(*matches.pids, *matches.beyond_limit)
-        family += (pid for pid in all_children if pid not in foreign_pids)
+        family += (pid for pid in all_children if pid not in (foreign_pids or ()))
     prior_children = (replace(child, is_prior_child=True) for child in found[:room])
     targets = *selected, *prior_children
     return SelectedTargets(

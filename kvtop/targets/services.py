@@ -19,7 +19,7 @@ from __future__ import annotations
 import re
 import time
 from collections import defaultdict
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping, Set
 from itertools import accumulate
 from math import inf
 from typing import NamedTuple
@@ -36,7 +36,6 @@ from kvtop.linux.procfs import (
     descriptor_count,
     environment,
     proc_link,
-    process_exists,
     read_stat,
     socket_inodes,
 )
@@ -46,7 +45,6 @@ from kvtop.targets.invocation import Invocation, parse_invocation
 from kvtop.targets.public_arguments import public_arguments
 from kvtop.targets.rules import ProcessSelection, cgroups_of, container_names
 from kvtop.util import redact
-from kvtop.util.bounded_dict import BoundedDict
 from kvtop.util.sanitize import safe_text
 from kvtop.util.scheduler import Job
 
@@ -85,15 +83,6 @@ _MAX_NAME_LENGTH, _MAX_COMMAND_LENGTH = 60, 200
 _MAX_ARGUMENT_LENGTH, _MAX_REDACTED_LENGTH = 512, 8192
 """The most characters kept per argument and per command line before redaction, which could
 otherwise take 0.2 s on hostile input. The limits are high enough to keep Java's main class.
-"""
-_MAX_REMEMBERED_USERS = 8192
-"""How many processes' users to remember. Samples and events still arrive for a few seconds after a
-process exits, when its user can no longer be looked up. The tracer reports bursts of 4,000 forks.
-"""
-_OWNER_SEARCH_SECONDS = 0.5, 5.0
-"""The shortest and longest pause, in seconds, between throttled searches for the service's owner.
-An excluded user's processes trigger these searches, so without throttling that user could keep
-kvtop busy.
 """
 _SHORT_ID_LENGTH = 12
 _CONTAINER = re.compile(r"(?<!conmon-)\b([0-9a-f]{64})\b|/lxc(?:\.payload\.|/)([^/]+)")
@@ -291,90 +280,27 @@ def as_it_is_now(service: Service) -> Service | None:
     return next(same, None)
 
 
-class ForeignProcesses:
-    """The descendants of the selected processes that belong to other users, such as cron jobs."""
+def users_of_services(selected: Collection[int], sockets: Set[ListeningSocket]) -> set[int]:
+    """Return the non-root users who run the ``selected`` processes or a root server's workers.
 
-    def __init__(
-        self,
-        selected: Collection[int],
-        warn: Callable[[str], None],
-        sockets: frozenset[ListeningSocket] = frozenset(),
-    ) -> None:
-        """Track the descendants of the ``selected`` PIDs.
-
-        ``warn`` is called when a user's processes are first excluded, or later included.
-
-        ``sockets`` are the listening sockets by which the service was selected. If a master process
-        holds one of them, only the workers that also hold one determine which user owns the
-        service.
-        """
-        self._sockets = sockets
-        self._selected = frozenset(selected)
-        self._warn = warn
-        self._own_users = {ROOT, *filter(None, map(user_of, selected))}
-        self._left_out_users: set[int] = set()
-        self._search_job = Job(*_OWNER_SEARCH_SECONDS)
-        self._last_users = BoundedDict[int, int](_MAX_REMEMBERED_USERS)
-        """The user that each recent process had when it was last seen, keyed by PID."""
-
-    def note_user(self, pid: int, user: int) -> None:
-        """Remember the user that the kernel has reported for a process, which may have exited."""
-        self._last_users[pid] = user
-
-    def __contains__(self, pid: object) -> bool:
-        """Return whether a descendant, running or recently exited, belongs to another user."""
-        if not isinstance(pid, int) or pid in self._selected:
-            return False
-        if (user := user_of(pid)) is None:
-            if (user := self._last_users.get(pid, ROOT)) not in self._own_users:
-                self._search_job.run_if_due(self._find_owner)
-        else:
-            self.note_user(pid, user)
-            if user not in self._own_users:
-                self._judge(user, pid)
-        return user not in self._own_users
-
-    def _judge(self, user: int, pid: int) -> None:
-        if user in self._left_out_users:
-            self._search_job.run_if_due(self._find_owner)
-            return
-        self._find_owner()
-        if user not in self._own_users and process_exists(pid):
-            self._left_out_users.add(user)
-            self._warn(
-                f"Child processes of user {user_name(user)} are another service, and are left out: "
-                f"attach to PID {pid} to see it."
-            )
-
-    def _find_owner(self) -> None:
-        # A master may start its first worker, or give up root, only after kvtop has attached.
-        if self._own_users != {ROOT} or len(users := self._users_of_services()) != 1:
-            return
-        (user,) = users
-        self._own_users.add(user)
-        if user in self._left_out_users:
-            self._warn(f"Processes of user {user_name(user)} were left out until one was a worker.")
-
-    def _users_of_services(self) -> set[int]:
-        """Return the non-root users who run the selected processes or a root server's workers.
-
-        Only descendants in the same session as a selected process are examined. So a server started
-        through a wrapper such as timeout counts, but a server started from a new login session does
-        not.
-        """
-        family = *self._selected, *descendants(*self._selected)
-        stats = {pid: stat for pid in family if (stat := read_stat(pid)) is not None}
-        sessions = {stat.session for pid, stat in stats.items() if pid in self._selected}
-        near = {pid: stat for pid, stat in stats.items() if stat.session in sessions}
-        pids = list(self._selected)
-        finder = ServiceFinder()
-        for service in finder.scan(near):
-            holders = [p for p in service.pids if self._sockets.intersection(finder.sockets_of(p))]
-            if holders:
-                pids += holders
-            elif user_of(service.pid) == ROOT:
-                pids += service.pids
-        return set(filter(None, map(user_of, pids)))
+    Only descendants in the same session as a selected process are examined. So a server started
+    through a wrapper such as timeout counts, but a server started from a new login session does
+    not. If a master holds one of ``sockets``, only the workers that also hold one count.
+    """
+    family = *selected, *descendants(*selected)
+    stats = {pid: stat for pid in family if (stat := read_stat(pid)) is not None}
+    sessions = {stat.session for pid, stat in stats.items() if pid in selected}
+    near = {pid: stat for pid, stat in stats.items() if stat.session in sessions}
+    pids = list(selected)
+    finder = ServiceFinder()
+    for service in finder.scan(near):
+        if holders := [
+            pid for pid in service.pids if not sockets.isdisjoint(finder.sockets_of(pid))
+        ]:
+            pids += holders
+        elif user_of(service.pid) == ROOT:
+            pids += service.pids
+    return set(filter(None, map(user_of, pids)))
 
 
 # Reading

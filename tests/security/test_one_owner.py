@@ -12,13 +12,13 @@ from typing import Any
 
 import pytest
 
+from kvtop.collectors.privacy import ForeignProcesses
 from kvtop.collectors.target_watch import TargetWatch
 from kvtop.linux.process_owner import FirstOwners, user_of
 from kvtop.linux.process_tree import children_of
 from kvtop.targets.attach import AttachError, comm_of, resolve
 from kvtop.targets.lookup import find_services
 from kvtop.targets.rules import ProcessSelection, find
-from kvtop.targets.services import ForeignProcesses
 from tests.collectors.helpers import KVTOP, processes, read_line, running, send_line, until
 from tests.environment import PID_NAMESPACES, needs, needs_bpf, needs_perf
 from tests.security.attacker import ATTACKER, Sandbox
@@ -246,7 +246,7 @@ async def test_a_recording_lacks_the_arguments_and_files_of_another_users_child(
         time.sleep(0.2)  # This limits the number of children.
         return '"sed","sed -n p' in text_so_far(recording)
 
-    options = ["--once", "--duration", "120", "--record", str(recording)]
+    options = ["--once", "--no-redact", "--duration", "120", "--record", str(recording)]
     with processes([*KVTOP, *options, str(master.pid)]) as (kvtop,):
         await until(lambda: '"TargetsChanged",' in text_so_far(recording))
         await until(starts_traced_children)
@@ -289,7 +289,7 @@ async def test_a_recording_lacks_the_arguments_and_routes_of_another_users_brief
         text = text_so_far(recording)
         return "true orders" in text and text.count("GET /orders-page") > 3
 
-    options = ["--once", "--duration", "120", "--record", str(recording)]
+    options = ["--once", "--no-redact", "--duration", "120", "--record", str(recording)]
     with processes([*KVTOP, *options, str(master.pid)]) as (kvtop,):
         await until(lambda: '"TargetsChanged",' in text_so_far(recording))
         await until(starts_traced_children)

@@ -15,6 +15,7 @@ from kvtop.collectors.bpf.program import (
     own_pid_namespace,
     request_hooks,
 )
+from kvtop.collectors.privacy import ForeignProcesses
 from kvtop.collectors.requests import connects, records
 from kvtop.collectors.requests.path_templates import PathTemplates
 from kvtop.collectors.requests.prepared_statements import PreparedStatements
@@ -31,7 +32,6 @@ from kvtop.collectors.scheduler.records import (
     split_listing,
 )
 from kvtop.linux.libbpf import BpfObject
-from kvtop.targets.services import ForeignProcesses
 
 _SCHEDULER_HOOKS = ("switched", "waking")
 _LISTING = "list_threads"

@@ -268,6 +268,8 @@ class ThreadRename(Struct, frozen=True):
     name: str
     command: str = ""
     """The redacted command line after execve(2), if it could be read."""
+    gains_privileges: bool = False
+    """Whether this is the execve(2) of a program such as a setuid one. Only perf reports that."""
 
 
 class ThreadExit(Struct, frozen=True):

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from kvtop.analysis.cluster.node_metrics import is_troubled
 from kvtop.collectors.cluster.collector import ClusterCollector
+from kvtop.collectors.privacy import ForeignProcesses
 from kvtop.collectors.target_watch import TargetWatch
 from kvtop.config.settings import Config, NoTargetError
 from kvtop.linux.permission_hints import permission_hint
@@ -49,10 +50,12 @@ class WatchedClusterSession(ProgramSession):
         except AttachError as error:
             raise NoTargetError(f"{error}.") from None
         self._create_state(status.title, perf, _PLAN, has_cluster=True, watched=True)
+        self._foreign_pids = ForeignProcesses((t.pid for t in targets), self._warnings.append)
         self._watch = watch = TargetWatch(
             targets,
             ProcessSelection(),
             self.collectors.perf.attach,
+            self._foreign_pids,
             members=lambda: membership.names_by_pid,
             outlives_targets=True,
             startup=self.startup,

@@ -12,8 +12,8 @@ from kvtop.model.events import Health
 from kvtop.model.state.run_state import RunState
 from kvtop.session.collectors.tasks import CollectorTasks
 lazy from kvtop.collectors.bpf.collector import BpfCollector
+lazy from kvtop.collectors.privacy import ForeignProcesses
 lazy from kvtop.session.upstreams import UpstreamProfiler
-lazy from kvtop.targets.services import ForeignProcesses
 
 
 class Tracing:

@@ -17,6 +17,7 @@ from kvtop.model.events import (
     ThreadRename,
     ThreadStart,
 )
+from kvtop.util.bounded_dict import BoundedDict
 
 MAX_STARTS_PER_SECOND = 500
 """Rate limit on reported thread starts, to bound kvtop's CPU time. Excess threads are not reported
@@ -45,6 +46,7 @@ class LifeEvents:
         self._second = self._starts = self._renames = 0
         self._cpu_seconds_of_commands = 0.0
         self._left_out: set[int] = set()
+        self._exited = BoundedDict[int, None](_MAX_REMEMBERED)
         self._failed_exits = FailedExits()
         self._failed_exits.open()
         self._wait_statuses: dict[int, tuple[int, float]] = {}
@@ -81,7 +83,9 @@ class LifeEvents:
         if record.type == pipe.COMM:
             return self._rename(record, time)
         pid, tid, parent = _TASK_IDS.unpack_from(record.data)
+        self._exited.pop(tid, None)
         if record.type == pipe.EXIT:
+            self._exited[tid] = None
             if tid in self._left_out:
                 self._left_out.remove(tid)
                 return None
@@ -96,12 +100,15 @@ class LifeEvents:
 
     def _rename(self, record: Record, time: float) -> ThreadRename | None:
         pid, tid = _COMM_IDS.unpack_from(record.data)
-        if tid in self._left_out or self._renames >= _MAX_RENAMES_PER_SECOND:
+        # The kernel ends a process's own perf events when it gains privileges, as if it had exited.
+        is_elevated = bool(record.misc & pipe.MISC_EXEC) and tid in self._exited
+        self._exited.pop(tid, None)
+        if not is_elevated and (tid in self._left_out or self._renames >= _MAX_RENAMES_PER_SECOND):
             return None
         self._renames += 1
         self._names.take(record)
         command = self._command(pid) if record.misc & pipe.MISC_EXEC else ""
-        return ThreadRename(time, pid, tid, self._names.name(pid, tid), command)
+        return ThreadRename(time, pid, tid, self._names.name(pid, tid), command, is_elevated)
 
     def _command(self, pid: int) -> str:
         if self._cpu_seconds_of_commands > _MAX_CPU_SHARE_OF_COMMANDS:
