@@ -25,7 +25,6 @@ from operator import attrgetter
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvtop.collectors.requests.records import Exchange
 from kvtop.linux.listeners import ListeningSocket
 from kvtop.linux.process_owner import ROOT, Owner, owner_of, privileges_of, user_of
 from kvtop.linux.procfs import process_exists, process_of, read_stat
@@ -58,9 +57,10 @@ from kvtop.model.profile.languages.javascript import REGEX_PREFIX
 from kvtop.model.profile.runtime_frames import COLLECTOR_THREADS
 from kvtop.model.profile.stacks import StackTable
 from kvtop.targets.attach import user_name
-from kvtop.targets.services import users_of_services
 from kvtop.util.bounded_dict import BoundedDict
 from kvtop.util.scheduler import Job
+lazy from kvtop.collectors.requests.records import Exchange
+lazy from kvtop.targets.services import users_of_services
 
 PRIVATE = "[private]"
 """The placeholder that replaces a redacted name."""

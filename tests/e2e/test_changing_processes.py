@@ -61,7 +61,7 @@ async def test_a_process_without_its_main_thread_can_be_inspected(program: Path,
     assert (stat.ended, stat.threads) == (False, 1)
     assert private_memory(pid) > 0
     assert str(program) in {mapping.file for mapping in read_mappings(pid)}
-    assert target_of(pid).command.endswith(" 300")
+    assert target_of(pid).command == f"{program} ***"
     with FileIO(gateway.open_proc_link(pid, "exe", 0)) as executable:
         assert executable.read(4) == b"\x7fELF"
 

@@ -72,7 +72,8 @@ def test_a_command_does_not_inherit_the_priority_of_kvtop(tmp_path: Path) -> Non
     log = tmp_path / "log"
     code = """if True:
         import os
-        for pid in 0, os.getppid():
+        reaper = open(f"/proc/{os.getppid()}/stat").read()
+        for pid in 0, int(reaper.rpartition(")")[2].split()[1]):
             print(os.getpriority(os.PRIO_PROCESS, pid), os.sched_getscheduler(pid))"""
     command = [*KVTOP, "--once", "--duration", "0.2", "--command-log", str(log)]
     subprocess.run([*command, "--", sys.executable, "-c", code], stdout=subprocess.PIPE, timeout=60)

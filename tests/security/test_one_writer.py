@@ -18,6 +18,7 @@ EXEMPT = {
     "workload/etcd/cluster.py": "the same directory",
     "linux/disk_space.py": "nothing: it tests the flags of a target's descriptors",
     "util/process.py": "/proc/self/task/TID/comm",
+    "linux/reaper.py": "its own name and command line in /proc",
     "linux/scheduling.py": "/proc/PID/autogroup",
     "cli/streams.py": "/dev/null and the standard streams",
     "collectors/perf/annotate/perf_data.py": "a private temporary directory",

@@ -32,7 +32,7 @@ from kvtop.model.text_filter import RULES, filtered, is_record
 from kvtop.session.base import Session
 from kvtop.session.recorder import Recorder
 from kvtop.targets.attach import target_of
-from tests.collectors.helpers import processes
+from tests.collectors.helpers import processes, read_line, send_line
 
 TOKEN = "q7Xf2LmN9pRt4VbK8sWd3HyZ"
 
@@ -111,9 +111,10 @@ def test_run_without_a_screen_keeps_no_output_for_its_findings() -> None:
 
 @pytest.mark.live
 def test_secret_from_the_environment_of_an_attached_process_is_hidden() -> None:
-    start = 'DB_PASSWORD=wonderland exec bash -c "echo; read" wonderland alice'
+    start = "DB_PASSWORD=wonderland exec cat - wonderland alice"
     with processes(["bash", "-c", start]) as (process,):
-        assert process.stdout is not None and process.stdout.readline()
+        send_line(process, b"ready")
+        assert read_line(process)
 
         assert target_of(process.pid).command.endswith("*** alice")
 
