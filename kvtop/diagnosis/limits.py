@@ -53,6 +53,7 @@ _COME_FIRST = frozenset(
         "cpu-confined",
         "host-cpu-saturated",
         "php-recompiling",
+        "connection-per-message",
     }
 )
 """IDs of the rules whose findings are listed before the finding about where the time goes. These

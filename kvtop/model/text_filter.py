@@ -70,7 +70,9 @@ _FIELDS_BY_RULE: dict[Rule | None, str] = {
         ProcessActivity.lock_holder
     """,
     # Templates, such as /reset/{id}. Values are removed before the requests are counted by name.
-    redact.learned: "RouteStats.name ObservedExchange.name ServedRequests.renamed_routes",
+    redact.learned: """
+        RouteStats.name RouteTiming.name ObservedExchange.name ServedRequests.renamed_routes
+    """,
     redact.sql: "ProcessActivity.query",
     source_line: "FunctionSource.lines SourceExcerpt.lines",
 }

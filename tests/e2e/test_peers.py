@@ -22,6 +22,8 @@ pytestmark = pytest.mark.live
 
 PROGRAMS = GROUPS / "replicated"
 GO_STORE = PROGRAMS / "replicated_log.go"
+LAZY_STORE = "lazy=1", "beat=60", "poll=11"
+"""Without the poll, all requests would wait equally long, as they do for a fixed delay."""
 needs_own_network = needs(
     Feature("permission to create a network namespace", lambda: succeeds("unshare", "-n", "true"))
 )
@@ -169,7 +171,7 @@ def start_with_client(
 def test_only_clients_count_and_they_wait_for_the_heartbeat(
     processes: Processes, in_network: list[str], store: Path
 ) -> None:
-    target = start_with_client(processes, in_network, store, "lazy=1", "beat=60")
+    target = start_with_client(processes, in_network, store, *LAZY_STORE)
 
     report = report_that_says("waiting for the next heartbeat", *target)
 
@@ -184,7 +186,6 @@ def test_only_clients_count_and_they_wait_for_the_heartbeat(
     ("options", "pattern"),
     [
         ("tick=40 nap=50", "apply and reply; committed entries wait for a timer"),
-        ("index=80", r"apply and reply; a thread is sleeping in main\.updateIndex"),
         ("dial=1 slow=80", r"replication to a majority; a peer is .* in main\.persist"),
         ("dial=1", "opens a new connection for each message to its peers"),
         ("dead=1 tick=40", "127.0.0.1:8002 refuses the connections of"),
@@ -199,11 +200,25 @@ def test_the_fault_of_a_store_in_go_is_named(
 @pytest.mark.slow
 @needs_bpf
 @needs_own_network
+@needs_tool("go")
+def test_the_sleep_of_an_applier_in_go_is_listed_beside_its_timer(
+    processes: Processes, in_network: list[str], go_store: Path
+) -> None:
+    def lists_sleep(reports: list[Report]) -> bool:
+        timers = (found for found in reports[-1]["findings"] if found["rule"] == "late-apply")
+        return any("sleep in main.updateIndex" in found["evidence"] for found in timers)
+
+    reports_until(lists_sleep, *start_with_client(processes, in_network, go_store, "index=80"))
+
+
+@pytest.mark.slow
+@needs_bpf
+@needs_own_network
 @needs_tool("g++")
 def test_a_started_store_has_both_roles_and_latencies(
     in_network: list[str], store: Path, tmp_path: Path
 ) -> None:
-    launcher = shlex.join([*in_network, str(store), "8000", "lazy=1", "beat=60"])
+    launcher = shlex.join([*in_network, str(store), "8000", *LAZY_STORE])
     (tmp_path / "start.sh").write_text(f"echo 2 leads\nexec {launcher}\n")
     (tmp_path / "client.sh").write_text(f"exec {shlex.join(client_command(in_network))}\n")
     description = tmp_path / "store.toml"

@@ -13,7 +13,12 @@ from itertools import groupby
 from msgspec.structs import replace
 
 from kvtop.analysis.requests.awaited_calls import sleeps_through, task_outsleeps
-from kvtop.analysis.requests.member_activity import resumes_by_timer, working_threads
+from kvtop.analysis.requests.member_activity import (
+    all_work,
+    awaited_work,
+    resumes_by_timer,
+    split_by_work,
+)
 from kvtop.analysis.requests.observed import (
     BatchIndex,
 )
@@ -38,13 +43,14 @@ from kvtop.analysis.requests.wait_chain import (
 )
 from kvtop.model.events import (
     ObservedExchange,
+    ThreadInterval,
     ThreadState,
 )
 from kvtop.model.events.exchanges import MIN_SECONDS_TO_FOLLOW
 
 _PHASES_IN_MEMBER = Phase.WORKING, Phase.UNKNOWN, Phase.REPLICATION, Phase.APPLY
 """The phases in which a replicated request is waiting for a known cluster member, so that member's
-active threads can explain the time.
+work can explain the time.
 """
 _MAX_WAIT_IN_PERIODS = 1.25
 """The longest wait that is attributed to a periodic timer, as a multiple of its period. Timers fire
@@ -112,7 +118,35 @@ class ReplicatedStages:
         [first, *_] = self._index.intervals(sleeps[0].work.thread, request.began, request.ended)
         return first.is_on_futex or sleeps[0].phase is Phase.WORKING
 
-    def with_cut(
+    def divided(
+        self, request: ObservedExchange, stages: Iterable[Stage], cuts: Sequence[Cut]
+    ) -> Iterator[Stage]:
+        """Yield the stages with the phases of ``cuts``, and with the work that fills them."""
+
+        def without_guess(stage: Stage) -> Stage:
+            is_unread = stage.ended <= request.read
+            return stage if is_unread else self._without_goroutine_guess(stage)
+
+        stages = list(map(without_guess, stages))
+        for cut in cuts:
+            stages = list(self._with_cut(request, stages, cut))
+        calls = list(dict.fromkeys(cut.call for cut in cuts))
+        work = awaited_work(self._index, request, calls)
+        for served in filter(None, map(self._index.other_end, calls)):
+            work += awaited_work(self._index, served)
+        return self._with_work_of_members(request, map(without_guess, stages), work)
+
+    def _without_goroutine_guess(self, stage: Stage) -> Stage:
+        """Forget what a Go member's thread did during a stage, since it may run any goroutine."""
+        work = stage.work
+        if stage.phase not in _PHASES_IN_MEMBER or stage.hops or work.state is ThreadState.UPSTREAM:
+            return stage
+        if not self._index.has_goroutines(work.pid):
+            return stage
+        waiting = Work(ThreadState.WAITING, work.process, work.pid, work.thread)
+        return measured_stage(stage.phase, (), waiting, (stage.began, stage.ended), NO_THREAD)
+
+    def _with_cut(
         self, request: ObservedExchange, stages: Iterable[Stage], cut: Cut
     ) -> Iterator[Stage]:
         """Yield the stages, giving the phase of ``cut`` to each stage that it explains.
@@ -133,14 +167,14 @@ class ReplicatedStages:
                 work = part.work
                 # Only the pause of the thread that will send shows where the timer is.
                 is_timer = work.thread == cut.call.first_thread and work.state in PAUSES
-                if cut.phase is Phase.HEARTBEAT and not is_timer:
+                if cut.phase in (Phase.HEARTBEAT, Phase.UNSENT) and not is_timer:
                     work = nobody
                 yield measured_stage(cut.phase, (), work, (part.began, part.ended), NO_THREAD)
 
-    def with_work_of_members(
-        self, request: ObservedExchange, stages: Iterable[Stage]
+    def _with_work_of_members(
+        self, request: ObservedExchange, stages: Iterable[Stage], work: Sequence[ThreadInterval]
     ) -> Iterator[Stage]:
-        """Attribute unexplained stages to the active threads of the awaited cluster member."""
+        """Attribute unexplained stages to the ``work`` of the awaited cluster member."""
 
         def key(stage: Stage) -> tuple[Phase, int] | None:
             is_followed = stage.phase in _PHASES_IN_MEMBER and not stage.hops
@@ -158,20 +192,27 @@ class ReplicatedStages:
             has_timer = phase in (Phase.REPLICATION, Phase.APPLY) and resumes_by_timer(
                 self._index, pid, times[0], until
             )
-            idle = Work(
-                ThreadState.TIMER if has_timer else ThreadState.WAITING,
-                self._index.process_name(pid),
-                pid,
-                parts[0].work.thread,
+            waiting = Work(
+                ThreadState.WAITING, self._index.process_name(pid), pid, parts[0].work.thread
             )
             # Before the call, the work may be for other requests, and so is not the request's own.
             busy_phase = Phase.BLOCKED if phase in (Phase.WORKING, Phase.UNKNOWN) else phase
             chain = Chain(request, busy_phase, threads=(request.last_thread,))
-            for start, end, working in working_threads(self._index, pid, *times):
+            of_member = (interval for interval in work if interval.pid == pid)
+            for start, end, working in split_by_work(of_member, *times):
                 if working is not None:
                     yield stage_of(self._index, chain, working)
+                elif has_timer:
+                    yield from self._with_timer(phase, waiting, start, end)
                 else:
-                    yield measured_stage(phase, (), idle, (start, end), NO_THREAD)
+                    yield measured_stage(phase, (), waiting, (start, end), NO_THREAD)
+
+    def _with_timer(self, phase: Phase, work: Work, began: float, ended: float) -> Iterator[Stage]:
+        """Yield a wait for a timer, except while a thread does work that may have been awaited."""
+        others = all_work(self._index, work.pid, began, ended)
+        for start, end, other in split_by_work(others, began, ended):
+            waiting = work if other else replace(work, state=ThreadState.TIMER)
+            yield measured_stage(phase, (), waiting, (start, end), NO_THREAD)
 
     def with_wait_for_tick(
         self, request: ObservedExchange, stages: Sequence[Stage], is_divided: bool

@@ -186,11 +186,12 @@ def _busy(clients: _Clients) -> str:
     assert clients.cost is not None
     nodes = clients.busy_nodes
     verb, whose = ("is", "its") if len(nodes) == 1 else ("are", f"{clients.busy_node}'s")
-    text = f"{words.cost_text(clients.cost)}: {listing(nodes)} {verb} busy"
+    # Nothing shows that the requests wait for this CPU time.
+    text = f"{words.cost_text(clients.cost)}; meanwhile {listing(nodes)} {verb} busy"
     if (function := clients.function) is None:
         return text
     share = percent(function.self_share)
-    return f"{text}; {share} of {whose} CPU time is in {function_location(function)}"
+    return f"{text}, and {share} of {whose} CPU time is in {function_location(function)}"
 
 
 def _what_is_unknown(clients: _Clients) -> str:

@@ -26,6 +26,9 @@ from kvtop.model.events.threads import ThreadInterval
 
 MIN_SECONDS_TO_FOLLOW = 0.0005
 """The shortest wait or call for which kvtop follows what the awaited thread or server did."""
+SECONDS_AROUND_REQUEST = 0.002
+"""How long before and after a replicated request the work of a member is recorded. That shows
+whether the work began and ended with the request."""
 DATABASE_ERROR = "error"
 """The status of any failed query or command, whether the client or the server was at fault."""
 MAX_HOPS = 4

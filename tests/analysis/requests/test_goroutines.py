@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from math import inf
 
 import pytest
+from msgspec.structs import replace
 
 from kvtop.analysis.requests.attribution import Attributor
 from kvtop.analysis.requests.functions import FunctionFinder
@@ -20,6 +21,7 @@ from kvtop.model.events import (
     Hop,
     KernelState,
     ObservedExchange,
+    PeerCalls,
     RequestObservations,
     RuntimeSampleBatch,
     StackSample,
@@ -258,3 +260,34 @@ def test_another_goroutines_cpu_time_is_not_each_waiting_requests_own(stack, pha
     table = measure_traffic(state, 0.0, inf).routes[0].table
 
     assert FunctionFinder(state, SampleFilter()).named(table).rows[0].phase is phase
+
+
+@pytest.mark.parametrize(("stack", "is_own"), [(HANDLER, True), (POLLING[:2], False)])
+def test_what_a_thread_runs_while_its_only_request_waits_is_not_that_requests(
+    stack: Sequence[str], is_own: bool
+) -> None:
+    parts = InState(KernelState.EVENTS, 0.1), InState(KernelState.RUNNING, 0.2)
+    scenario = serve(Scenario().process(IN_EPOLL, cpu=0.3), *parts)
+    scenario.cpu_samples(900, *(f"{name} shop" for name in stack))
+    state = with_goroutines(scenario, SLEEPING).state
+    table = measure_traffic(state, 0.0, inf).routes[0].table
+
+    rows = FunctionFinder(state, SampleFilter()).named(table).rows
+
+    assert any(row.state is ThreadState.ON_CPU for row in rows) is is_own
+
+
+def test_the_only_sleeping_goroutine_is_not_blamed_for_a_timer_that_replies_wait_for() -> None:
+    scenario = serve(Scenario().process(IN_EPOLL, cpu=0.001), InState(KernelState.EVENTS, 0.3))
+    served = scenario.state.requests.served.items
+    ticking = (PeerCalls(PID, ("a", "b"), 10, reply_period=0.3),)
+    for number, interval in enumerate(list(served)):
+        served[number] = replace(interval, peer_calls=ticking)
+    janitor = "runtime.goexit", "main.janitor", "main.pause", "time.Sleep", "runtime.gopark"
+    state = with_goroutines(scenario, janitor).state
+    table = measure_traffic(state, 0.0, inf).routes[0].table
+
+    [row] = FunctionFinder(state, SampleFilter()).named(table).rows
+
+    [reason] = row.reasons
+    assert (row.phase, reason.state, reason.function) == (Phase.APPLY, ThreadState.TIMER, None)

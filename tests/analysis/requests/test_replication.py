@@ -25,6 +25,7 @@ def phases(
     meanwhile: KernelState = KernelState.EVENTS,
     since: float = 0.0,
     has_timer: bool = True,
+    route: str = "SET",
 ) -> dict[Phase, int]:
     """``meanwhile`` is the state of an unrelated thread until the heartbeat."""
     report = observed("SET", [part], 0.0)
@@ -48,7 +49,8 @@ def phases(
     report = replace(
         report, exchanges=(*report.exchanges, *exchanges), intervals=(*report.intervals, other)
     )
-    [request] = Attributor(report, peers={PID: AwaitedPeers(tuple(peers), has_timer)}).requests()
+    awaited = AwaitedPeers(tuple(peers), has_timer, routes=frozenset([route]))
+    [request] = Attributor(report, peers={PID: awaited}).requests()
     sums = Counter[Phase]()
     for stage in request.stages:
         sums[stage.phase] += round(1e3 * stage.seconds)
@@ -101,7 +103,11 @@ def test_work_that_another_thread_begins_is_no_wait_for_the_heartbeat() -> None:
 
 
 def test_calls_that_leave_irregularly_are_no_heartbeats() -> None:
-    assert Phase.HEARTBEAT not in phases(has_timer=False)
+    assert phases(has_timer=False) == {Phase.UNSENT: 18, Phase.REPLICATION: 1, Phase.APPLY: 5}
+
+
+def test_a_request_is_not_divided_because_another_route_waits_for_the_peers() -> None:
+    assert phases(route="DEL") == {Phase.BLOCKED: 24}
 
 
 def test_a_request_that_is_passed_on_to_one_peer_is_not_replicated() -> None:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterable
+from itertools import accumulate, pairwise
 from typing import Any
 
 import pytest
 
-from kvtop.analysis.requests.replication import awaited_peers
+from kvtop.analysis.requests.replication import AwaitedPeers, awaited_peers
 from kvtop.collectors.peers.directory import Described, PeerDirectory
 from kvtop.collectors.requests.connects import Connects
 from kvtop.collectors.requests.peer_links import Refusals, measure_links
@@ -16,7 +17,7 @@ from kvtop.collectors.requests.protocols.base import MessageKind, RequestLabel
 from kvtop.collectors.requests.records import Exchange, is_front_request
 from kvtop.collectors.requests.replication import measure_peer_calls
 from kvtop.collectors.requests.senders import Senders
-from kvtop.model.events import Misses, PeerCalls, RefusedConnections, ServedRequests
+from kvtop.model.events import Misses, PeerCalls, RefusedConnections, RouteTiming, ServedRequests
 from kvtop.targets.peers import Server
 
 NAMES = {1: "n1", 2: "n2"}
@@ -136,37 +137,93 @@ def test_the_refusals_of_a_process_without_peers_are_left_out() -> None:
     assert Refusals().update([Connects(9, "127.0.0.1:3", refused=4)], PeerDirectory()) == []
 
 
-def test_calls_that_follow_each_request_at_once_show_replication() -> None:
-    """The peers are never without a call, so no request lacks one, not even by chance."""
-    starts = [0.06 * number for number in range(60)]
-    requests = [exchange("", start, start + 0.0599) for start in starts]
+def noise(count: int, seconds: float, seed: int = 1) -> list[float]:
+    generator = random.Random(seed)
+    return [generator.uniform(0, seconds) for _ in range(count)]
+
+
+def judged(requests: Iterable[Exchange], sent: Iterable[float]) -> AwaitedPeers | None:
+    """Judge requests beside calls of 1 ms, which are sent to two peers at the given times."""
     calls = [
-        exchange("", start + 0.0001, start + 0.001, is_call=True, peer=peer, endpoint=peer)
-        for start in starts
+        exchange("", time, time + 0.001, is_call=True, peer=peer, endpoint=peer)
+        for time in sent
         for peer in "ab"
     ]
     measured = tuple(measure_peer_calls([*requests, *calls], PeerDirectory()))
+    return awaited_peers([ServedRequests(5.0, 5.0, 5.0, peer_calls=measured)], 5.0).get(1)
 
-    [peers] = awaited_peers([ServedRequests(5.0, 5.0, 5.0, peer_calls=measured)], 5.0).values()
 
-    assert (peers.are_called_at_once, peers.are_called_by_timer) == (True, False)
+def test_calls_that_follow_each_request_at_once_show_replication() -> None:
+    """The peers are never without a call, so no request lacks one, not even by chance."""
+    starts = list(accumulate(0.06 + late for late in noise(60, 0.001)))
+    requests = [exchange("", start, start + 0.0599) for start in starts]
+
+    peers = judged(requests, (start + 0.0001 for start in starts))
+
+    assert peers and (peers.are_called_at_once, peers.are_called_by_timer) == (True, False)
+
+
+HEARTBEATS = [BEAT * number + late for number, late in enumerate(noise(200, 0.0001, seed=2))]
+
+
+@pytest.mark.parametrize("beats", [1, 2])
+@pytest.mark.parametrize("phase", [0.003, 0.01, 0.02])
+def test_reads_that_last_a_multiple_of_the_heartbeat_do_not_wait_for_it(
+    beats: int, phase: float
+) -> None:
+    durations = (beats * BEAT - 0.0001 + late for late in noise(200 // beats, 0.0002))
+    times = accumulate(durations, initial=phase)
+
+    assert judged((exchange("", *pair) for pair in pairwise(times)), HEARTBEATS) is None
+
+
+def test_reads_of_clients_with_the_rhythm_of_the_heartbeat_do_not_wait_for_it() -> None:
+    starts = [beat + offset for beat in HEARTBEATS[::4] for offset in (0.02, 0.047)]
+
+    assert judged((exchange("", start, start + 0.01) for start in starts), HEARTBEATS) is None
+
+
+def test_only_the_routes_that_wait_for_the_peers_are_divided() -> None:
+    waits = zip(HEARTBEATS, noise(200, BEAT), strict=True)
+    writes = [exchange("PUT /", beat - wait, beat + 0.002) for beat, wait in waits]
+    reads = [exchange("GET /", start, start + BEAT) for start in noise(20, 4.8)]
+
+    peers = judged([*writes, *reads], HEARTBEATS)
+
+    assert peers and peers.routes == {"PUT /"}
+
+
+def test_a_fixed_delay_before_each_call_is_no_heartbeat() -> None:
+    requests, sent, now = [], [], 0.0
+    for delay, rest in zip(noise(200, 0.0005), noise(200, 0.0005, seed=2), strict=True):
+        sent.append(now + 0.02 + delay)
+        requests.append(exchange("", now, now := sent[-1] + 0.0011 + rest))
+
+    peers = judged(requests, sent)
+
+    assert peers and not peers.are_called_by_timer
+
+
+def test_a_client_that_never_pauses_waits_for_the_heartbeat_if_its_replies_vary() -> None:
+    replies = [
+        beat + 0.0011 + rest for beat, rest in zip(HEARTBEATS, noise(200, 0.01), strict=True)
+    ]
+
+    peers = judged((exchange("", *pair) for pair in pairwise(replies)), HEARTBEATS)
+
+    assert peers and peers.are_called_by_timer
 
 
 def test_the_last_arrival_before_each_heartbeat_does_not_make_the_calls_prompt() -> None:
-    beats = [BEAT * number for number in range(1, 200)]
     requests = [
-        exchange("", beat - wait, beat + 0.002) for beat in beats for wait in (0.006, 0.012, 0.022)
+        exchange("", beat - wait - early, beat + 0.002)
+        for beat, early in zip(HEARTBEATS, noise(200, 0.003), strict=True)
+        for wait in (0.006, 0.012, 0.019)
     ]
-    calls = [
-        exchange("", beat, beat + 0.001, is_call=True, peer=peer, endpoint=peer)
-        for beat in beats
-        for peer in "ab"
-    ]
-    measured = tuple(measure_peer_calls([*requests, *calls], PeerDirectory()))
 
-    [peers] = awaited_peers([ServedRequests(5.0, 5.0, 5.0, peer_calls=measured)], 5.0).values()
+    peers = judged(requests, HEARTBEATS)
 
-    assert peers.are_called_by_timer
+    assert peers and peers.are_called_by_timer
 
 
 def is_in_step(requests: Iterable[tuple[float, float]], weight: float = 1.0) -> bool:
@@ -184,7 +241,8 @@ def is_in_step(requests: Iterable[tuple[float, float]], weight: float = 1.0) -> 
 
 
 def waiting_for_heartbeats(count: int) -> list[tuple[float, float]]:
-    return [(beat * BEAT - 0.015, beat * BEAT + 0.002) for beat in range(1, count + 1)]
+    waits = enumerate(noise(count, 0.015), 1)
+    return [(beat * BEAT - 0.005 - wait, beat * BEAT + 0.002) for beat, wait in waits]
 
 
 def test_replies_that_follow_the_heartbeats_are_in_step() -> None:
@@ -215,15 +273,16 @@ def test_sampled_brief_connections_are_told_by_their_sums(calls: int, expected: 
 
 
 def test_calls_between_the_heartbeats_make_the_gaps_irregular() -> None:
-    times = [*(0.05 * beat for beat in range(20)), *(0.031 * write for write in range(32))]
-    [measured] = measure_peer_calls(
-        [
-            exchange("", sent, sent + 0.001, is_call=True, peer=peer, endpoint=peer)
-            for sent in times
-            for peer in "ab"
-        ],
-        PeerDirectory(),
-    )
+    writes = [0.031 * write for write in range(32)]
+    times = [*(0.05 * beat for beat in range(20)), *writes]
+    calls = [
+        exchange("", sent, sent + 0.001, is_call=True, peer=peer, endpoint=peer)
+        for sent in times
+        for peer in "ab"
+    ]
+    requests = [exchange("", sent - 0.0001, sent + 0.002) for sent in writes]
+
+    [measured] = measure_peer_calls([*calls, *requests], PeerDirectory())
 
     assert measured.regular_gaps < measured.gaps / 2
 
@@ -244,16 +303,18 @@ def test_peers_are_overdue_only_while_a_client_waits(
 
 def test_a_slow_heartbeat_is_recognized_within_ten_seconds() -> None:
     """Each interval has only two heartbeats, and its last reply follows its last call."""
-    intervals = []
+    intervals, earlier = [], list[Exchange]()
     for second in range(1, 11):
         beats = second + 0.1, second + 0.6
-        requests = [exchange("", beat - 0.47, beat + 0.03) for beat in beats]
+        waits = zip(beats, (0.47, 0.43) if second % 2 else (0.41, 0.46), strict=True)
+        requests = [exchange("", beat - wait, beat + 0.03) for beat, wait in waits]
         calls = [
             exchange("", beat, beat + 0.001, is_call=True, peer=peer, endpoint=peer)
             for beat in beats
             for peer in "ab"
         ]
-        measured = measure_peer_calls([*requests, *calls], PeerDirectory(), second + 1.0)
+        measured = measure_peer_calls([*requests, *calls], PeerDirectory(), second + 1.0, earlier)
+        earlier = calls
         intervals.append(ServedRequests(second + 1.0, 1.0, 1.0, peer_calls=tuple(measured)))
 
     [peers] = awaited_peers(intervals, 5.0).values()
@@ -264,7 +325,7 @@ def test_a_slow_heartbeat_is_recognized_within_ten_seconds() -> None:
 @pytest.mark.parametrize("is_refused", [True, False])
 def test_prompt_calls_to_one_peer_are_not_taken_for_replication(is_refused: bool) -> None:
     """The process may be a follower that forwards requests, and any service may refuse it."""
-    calls = PeerCalls(1, ("a",), 100, Misses(0, 0.0), without_prompt_call=Misses(0, 30.0))
+    calls = PeerCalls(1, ("a",), 100, (RouteTiming("SET", Misses(0, 0.0), Misses(0, 30.0)),))
     refusals = (RefusedConnections(1, "n1", "b", 100),) if is_refused else ()
     interval = ServedRequests(5.0, 1.0, 1.0, peer_calls=(calls,), refusals=refusals)
 

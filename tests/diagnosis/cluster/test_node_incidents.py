@@ -150,7 +150,7 @@ def test_a_node_that_gets_much_cpu_time_is_busy_and_not_short(cluster: Watched) 
     cluster.cores, cluster.run_queue, cluster.nodes["n0"].pings = 1.5, 2.0, LATE_PINGS
     cluster.slow_writes()
 
-    assert cluster.headline_after() == "Writes take about 200 ms: n0 is busy"
+    assert cluster.headline_after() == "Writes take about 200 ms; meanwhile n0 is busy"
 
 
 def test_nodes_that_are_about_equally_busy_are_all_named(cluster: Watched) -> None:
@@ -160,7 +160,7 @@ def test_nodes_that_are_about_equally_busy_are_all_named(cluster: Watched) -> No
         cluster.nodes["n1"].status = {"cpu_seconds": 0.39 * second}
         cluster.run(1)
 
-    assert cluster.shown[0].headline == "Writes take about 200 ms: n0 and n1 are busy"
+    assert cluster.shown[0].headline == "Writes take about 200 ms; meanwhile n0 and n1 are busy"
 
 
 def test_a_busy_node_of_a_quick_cluster_is_no_finding(cluster: Watched) -> None:
