@@ -15,7 +15,7 @@ from kvtop.model.events import NodeState, NodeStatus, Role, StressStats
 from kvtop.model.profile.stacks import StackTable
 from kvtop.report.tables.routes import total_row
 from tests.factories.recordings import META, STARTED, write
-from tests.factories.server import HTTP2_PORT, route, server_state
+from tests.factories.server import HTTP2_PORT, SECONDS, route, server_state
 from tests.factories.watched_cluster import Watched
 
 HUNDRED = route("GET /", 100, 0.002)
@@ -41,6 +41,15 @@ def test_a_request_in_progress_is_called_that():
     stats = replace(HUNDRED, unanswered_seconds=(0.7,))
 
     assert total_row(served_traffic(server_state([stats]))).remark == "1 in progress"
+
+
+@pytest.mark.parametrize(("open_ended", "text"), [(1, "2 ms"), (2, "≥2 ms")])
+def test_a_row_marks_latencies_that_are_lower_bounds(open_ended: int, text: str):
+    stats = replace(HUNDRED, open_ended=open_ended * SECONDS)
+
+    row = total_row(served_traffic(server_state([stats])))
+
+    assert row.latency_text(row.p99) == text
 
 
 def test_the_rate_of_a_partly_measured_port_is_a_lower_bound():

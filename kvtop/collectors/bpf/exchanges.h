@@ -867,6 +867,9 @@ static __noinline void report_exchange(struct exchange *exchange, struct setting
 
 	if (involves_call && chance < config->sampled_chance)
 		chance = config->sampled_chance;
+	// An exchange that was reported as OPEN must be reported again, even if the settings have changed.
+	if (chance < exchange->chance)
+		chance = exchange->chance;
 	if (exchange->draw >= chance && !(involves_call && exchange->flags & SAMPLED))
 		return;
 	exchange->chance = chance;

@@ -521,7 +521,9 @@ static long list_exchange(void *map, u64 *socket, struct exchange *exchange, voi
 	if (!is_closed && exchange->confirmed < config->exchanges_since)
 		carry_over(exchange, sk, 0);
 	if (is_closed || is_forgotten || exchange->confirmed < config->exchanges_since) {
-		close_exchange(exchange, config);
+		// User space takes the report of a closed exchange as proof that its response is over.
+		if (is_closed || !is_forgotten)
+			close_exchange(exchange, config);
 		bpf_map_delete_elem(map, socket);
 		return 0;
 	}

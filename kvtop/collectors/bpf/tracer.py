@@ -228,7 +228,6 @@ class Tracer:
         for hook in _SCHEDULER_HOOKS:
             self._object.attach(hook)
         self._streams = Streams(self._frames_budget)
-        self._responses.forget_exchanges()
         self.since = time.monotonic()
         self._threads_since = min(self._threads_since, self.since)
         self.apply_settings()
@@ -310,8 +309,11 @@ class Tracer:
         exchanges = records.decode_exchanges(raw, now, limit, self._connections)
         self._watch_short_responses(exchanges)
         exchanges = self._responses.settle(exchanges, now, is_last)
-        reading.cut_short = self._responses.take_cut_short()
         exchanges += self._decode_streams(frames, reading, now, is_last)
+        if pauses:
+            self._responses.forget_exchanges()
+        reading.open_ended = self._named(self._responses.open_ended(now))
+        reading.cut_short = self._named([*reading.cut_short, *self._responses.take_cut_short()])
         if self.foreign_pids is not None:
             exchanges = with_foreign_as_followed(exchanges, self.foreign_pids, reading)
         for exchange in self._templates.apply(self._statements.apply(exchanges)):
@@ -325,6 +327,11 @@ class Tracer:
         reading.renamed_routes |= self._statements.renamed_routes()
         del reading.slices[:-MAX_SLICES_PER_READING]
         return reading
+
+    def _named(self, requests: list[Exchange]) -> list[Exchange]:
+        """Return the requests of the user's own processes, with the names of their routes."""
+        own = [each for each in requests if each.pid not in (self.foreign_pids or ())]
+        return self._templates.rename(self._statements.rename(own))
 
     def _watch_short_responses(self, exchanges: list[Exchange]) -> None:
         """Tell the BPF program which responses have not yet reached their Content-Length.
@@ -346,6 +353,7 @@ class Tracer:
         started = time.thread_time()
         streams = self._streams.decode(frames, now, sampling, is_last)
         reading.responses += streams.responses
+        reading.cut_short += streams.cut_short
         reading.frames_cpu_seconds = time.thread_time() - started
         return streams.exchanges
 

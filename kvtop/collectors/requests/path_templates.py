@@ -104,15 +104,18 @@ class PathTemplates:
 
     def apply(self, exchanges: Sequence[Exchange]) -> list[Exchange]:
         """Learn from the exchanges' paths, and return the exchanges renamed to their templates."""
-        with_path = [exchange for exchange in exchanges if exchange.label.has_path]
         accepted = Counter(
             (exchange.endpoint, exchange.label.name)
-            for exchange in with_path
-            if exchange.status.startswith(_ACCEPTED_STATUSES)
+            for exchange in exchanges
+            if exchange.label.has_path and exchange.status.startswith(_ACCEPTED_STATUSES)
         )
         for (endpoint, name), requests in accepted.most_common():
             self._template(endpoint, name, requests)
-        routes = {(exchange.endpoint, exchange.label.name) for exchange in with_path}
+        return self.rename(exchanges)
+
+    def rename(self, exchanges: Sequence[Exchange]) -> list[Exchange]:
+        """Return the exchanges renamed to their templates, without learning from them."""
+        routes = {(each.endpoint, each.label.name) for each in exchanges if each.label.has_path}
         templates = {route: self._template(*route) for route in routes}
 
         def renamed(exchange: Exchange) -> Exchange:

@@ -57,6 +57,10 @@ class PreparedStatements:
             MAX_BACKENDS_PER_READING, unknown_seconds, unknown_seconds.__getitem__
         )
         self._polls = {pid: self._look_at(pid) for pid in busiest}
+        return self.rename(exchanges)
+
+    def rename(self, exchanges: Sequence[Exchange]) -> list[Exchange]:
+        """Return the exchanges labeled by the SQL that is known so far."""
         return list(map(self._named, exchanges))
 
     def renamed_routes(self) -> dict[str, str]:

@@ -27,8 +27,10 @@ class TracerReading(Struct):
     renamed_routes: dict[str, str] = field(default_factory=dict)
     connect_counts: list[connects.Connects] = field(default_factory=list)
     """The counts of connection attempts. Empty unless the targets may have peers."""
-    cut_short: list[int] = field(default_factory=list)
-    """The IDs of requests in earlier readings whose responses have gone on since."""
+    open_ended: list[Exchange] = field(default_factory=list)
+    """The requests of this and earlier readings whose responses may yet go on."""
+    cut_short: list[Exchange] = field(default_factory=list)
+    """The requests of this and earlier readings whose end has turned out to be unknown."""
 
 
 def with_foreign_as_followed(

@@ -35,6 +35,7 @@ CERTAIN = 1 << 20
 """A probability of 1 in the BPF program's fixed-point format."""
 OUT_OF_TURN, ABANDONED, STREAM, SAMPLED, OPEN, UNREAD = 1, 2, 4, 8, 16, 32
 BEHIND_BLOCKED, SPANS_PAUSE, CLOSED_BY_SERVER, ENDED_LATER = 65536, 131072, 262144, 1048576
+MULTIPATH = 524288
 MIN_ABANDONED_SECONDS = 0.1
 """Seconds after which any message that is left unanswered counts as abandoned. Before that, it may
 be a goodbye, or a request that its client has canceled. Matches ``MIN_ABANDONED_NS`` in
@@ -157,12 +158,17 @@ class Exchange(NamedTuple):
     """
     is_open: bool = False
     """Whether the kernel may report this exchange again, with more of its response."""
+    has_next_request: bool = False
+    """Whether the client has sent more data, which the server has not read yet."""
     is_out_of_turn: bool = False
     is_abandoned: bool = False
     is_stream: bool = False
     """Whether the client was still sending long after the server had begun to read the request."""
     is_unanswered: bool = False
     spans_pause: bool = False
+    is_lost_in_pause: bool = False
+    """Whether the kernel cannot follow this exchange through a pause in tracing. It can do that
+    only on a plain TCP connection with one exchange at a time."""
     peer: str = ""
     """The name of the process at the other end if it may be a cluster peer, or else ""."""
     request_bytes: int = 0
@@ -261,11 +267,13 @@ def decode_exchange(data: bytes, now: float, connections: Connections) -> Exchan
         stalled_seconds=end.stalled_ns * NS,
         is_sampled=bool(raw.flags & SAMPLED),
         is_open=bool(raw.flags & OPEN),
+        has_next_request=bool(raw.flags & UNREAD),
         is_out_of_turn=bool(raw.flags & OUT_OF_TURN),
         is_abandoned=bool(raw.flags & ABANDONED),
         is_stream=bool(raw.flags & STREAM),
         is_unanswered=is_unanswered,
         spans_pause=bool(raw.flags & SPANS_PAUSE),
+        is_lost_in_pause=raw.family == socket.AF_UNIX or bool(raw.flags & MULTIPATH),
     )
 
 

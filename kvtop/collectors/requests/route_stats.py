@@ -113,16 +113,48 @@ def with_untimed(
     return tuple(by_key.values())
 
 
-def with_lower_bounds(
-    routes: Iterable[RouteStats], cut_short: Iterable[Exchange]
+def with_unknown_ends(
+    routes: Iterable[RouteStats], cut_short: Iterable[Exchange], open_ended: Iterable[Exchange]
 ) -> tuple[RouteStats, ...]:
-    """Count as lower bounds the requests of earlier intervals whose responses have gone on."""
+    """Add to the routes how many requests, also of earlier intervals, have no known end."""
     by_key = {(route.name, route.is_long_poll): route for route in routes}
     for request in cut_short:
         route = _route_of(request, by_key)
         count = route.lower_bounds + max(1, round(request.weight))
         by_key[route.name, False] = replace(route, lower_bounds=count)
+    for request in open_ended:
+        route = _route_of(request, by_key)
+        count = route.open_ended + max(1, round(request.weight))
+        by_key[route.name, False] = replace(route, open_ended=count)
     return tuple(by_key.values())
+
+
+def redistribute(
+    ended: Iterable[Exchange], lost: Iterable[Exchange]
+) -> tuple[list[Exchange], list[Exchange]]:
+    """Make up for the requests that a pause in tracing interrupts, which are mostly slow ones.
+
+    Each ``lost`` request passes its weight on to the requests of its route that have lasted longer,
+    as in the Kaplan-Meier estimator. Return the ``ended`` requests with their new weights, and the
+    lost requests that have outlasted all of those.
+    """
+    routes = defaultdict[str, list[Exchange]](list)
+    for request in sorted([*ended, *lost], key=lambda request: request.seconds):
+        routes[request.name].append(request)
+    weighted = []
+    for requests in routes.values():
+        longest = max((each.seconds for each in requests if not each.is_unanswered), default=0.0)
+        factor, longer_weight = 1.0, sum(request.weight for request in requests)
+        for request in requests:
+            longer_weight -= request.weight
+            if request.is_unanswered and request.seconds < longest and longer_weight > 0:
+                factor *= 1 + request.weight / longer_weight
+            else:
+                weighted.append(request._replace(weight=factor * request.weight))
+    return (
+        [request for request in weighted if not request.is_unanswered],
+        [request for request in weighted if request.is_unanswered],
+    )
 
 
 def _route_of(request: Exchange, by_key: Mapping[tuple[str, bool], RouteStats]) -> RouteStats:

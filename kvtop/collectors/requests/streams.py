@@ -99,6 +99,8 @@ class StreamReading(Struct):
     exchanges: list[Exchange] = field(default_factory=list)
     responses: int = 0
     """How many requests to the targets were answered, including those that sampling dropped."""
+    cut_short: list[Exchange] = field(default_factory=list)
+    """The requests whose responses were in progress when tracing paused."""
 
 
 class _Stream(Struct):
@@ -235,6 +237,12 @@ class _Connection:
             yield from (
                 stream for stream in streams if stream.is_request_complete and not stream.responded
             )
+
+    def unfinished(self) -> Iterator[_Stream]:
+        """Yield the requests whose response has begun. In gRPC, those would be subscriptions."""
+        for stream in self.open.values():
+            if _is_front(stream.opening) and stream.responded and stream.is_grpc is False:
+                yield stream
 
     def _on_client_frame(self, frame: Http2Frame, raw: RawFrames, time: float) -> None:
         if frame.type == http2.HEADERS and frame.stream > self._last_number:
@@ -410,6 +418,12 @@ class Streams:
             for stream in connection.unanswered()
         )
         reading.exchanges += islice(filter(None, unanswered), MAX_UNANSWERED)
+        unfinished = (
+            _exchange(connection, stream, sampling)
+            for connection in (self._connections.values() if is_last else ())
+            for stream in connection.unfinished()
+        )
+        reading.cut_short += filter(None, unfinished)
         return reading
 
     def _decode_connection(
@@ -549,4 +563,5 @@ def _exchange(
         is_sampled=is_sampled,
         is_abandoned=stream.is_abandoned,
         is_unanswered=not stream.responded,
+        is_lost_in_pause=True,
     )

@@ -143,6 +143,7 @@ def _merge_route(
         min_seconds=min((route.min_seconds for route in routes if route.count), default=0.0),
         unseen=round(sum(route.outcomes.unseen for route in routes)),
         unanswered_seconds=routes[-1].unanswered_seconds if is_current else (),
+        open_ended=routes[-1].open_ended if is_current else 0,
         scale=estimated / histogram.count if histogram.count else None,
     )
 

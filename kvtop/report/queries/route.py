@@ -15,7 +15,7 @@ from kvtop.report.sections.requests import route_table_block
 from kvtop.report.tables import waterfall
 from kvtop.report.tables.route_table import shown_table
 from kvtop.report.tables.routes import method_text, pauses_text, row_in
-from kvtop.util.formatting import duration_text, plural
+from kvtop.util.formatting import plural
 
 _MAX_TABLE_ROWS = 8
 _MAX_REQUESTS = 3
@@ -71,7 +71,7 @@ def _headline(traffic: Traffic, route: Route) -> str:
     if row.rate is not None:
         facts.append(f"{row.rate_text} req/s")
     latencies = {"p50": row.p50, "p99": row.p99, "max": row.max}
-    facts += (f"{name} {duration_text(value)}" for name, value in latencies.items() if value)
+    facts += (f"{name} {row.latency_text(value)}" for name, value in latencies.items() if value)
     if row.failed or row.unseen:
         facts.append(f"errors {row.errors_text}")
     return f"{route.name}: {', '.join(filter(None, (*facts, row.remark)))}"

@@ -7,7 +7,7 @@ from kvtop.analysis.requests.routes import Route
 from kvtop.report.blocks import Block, Table, code_columns, number_columns, text_columns
 from kvtop.report.sections.environment import utc_text
 from kvtop.report.tables.routes import route_row
-from kvtop.util.formatting import duration_text, integer_text, number, rounded_number, span_text
+from kvtop.util.formatting import integer_text, number, rounded_number, span_text
 
 
 def hosts(fleet: FleetDetails) -> list[Block]:
@@ -43,7 +43,7 @@ def _cells(route: Route) -> list[str]:
         f"{route.name} (long poll)" if route.is_long_poll else route.name,
         integer_text(route.count),
         rounded_number(route.rate),
-        *map(duration_text, (route.p50, route.p99, route.max)),
+        *map(route_row(route).latency_text, (route.p50, route.p99, route.max)),
         route_row(route).errors_text,
     ]
 

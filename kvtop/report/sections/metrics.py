@@ -109,10 +109,10 @@ def _request_tiles(state: RunState) -> list[Tile]:
     measured = f"{plural(total.count, 'request')} measured"
     if pauses_text(traffic.traced_share):
         measured += f", {method_text(traffic)}"
-    latencies = f"p50 {duration_text(total.p50)}, max {duration_text(total.max)}"
+    latencies = f"p50 {total.latency_text(total.p50)}, max {total.latency_text(total.max)}"
     result = [
         Tile("Throughput", f"{total.rate_text} req/s", measured),
-        Tile("p99", duration_text(total.p99), latencies),
+        Tile("p99", total.latency_text(total.p99), latencies),
     ]
     cores = cpu_cores(state)
     if (cost := _per_operation(state, cores)) is not None:

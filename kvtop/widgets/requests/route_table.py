@@ -197,8 +197,8 @@ class RouteTablePane(LiveTable[_Line]):
             return []
         return [
             text_label(f"{row.rate_text} req/s", "bold"),
-            value_label("p50", duration_text(row.p50)),
-            value_label("p99", duration_text(row.p99)),
+            value_label("p50", row.latency_text(row.p50)),
+            value_label("p99", row.latency_text(row.p99)),
             value_label("errors", row.errors_text, "bad" if row.failed else "bold"),
         ]
 

@@ -21,7 +21,6 @@ from kvtop.analysis.requests.routes import (
 )
 from kvtop.model.events import REQUEST_TRACER
 from kvtop.report.tables.routes import RouteRow, method_text, shares_text, traffic_rows
-from kvtop.util.formatting import duration_text
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.interfaces import RunViewer
 from kvtop.widgets.toolkit.border import Label, key_label, text_label
@@ -44,6 +43,7 @@ _CAPTION_WIDTH = 17
 part, as in "100% redis-server".
 """
 _MIN_BAR_WIDTH = 6
+_LATENCIES = "p50", "p99", "max"
 _MAX_NAME_SHARE = 0.35
 """Fraction of the pane's width that route names may use. SQL queries are long, and the bars need
 room too."""
@@ -132,6 +132,11 @@ class RoutesPane(LiveTable[RouteRow]):
             ]
         else:
             others = [column for column in others if column.key != "errors"]
+        if any(row.is_lower_bound for row in self.items):  # Make room for the mark.
+            others = [
+                replace(column, width=column.width + 1) if column.key in _LATENCIES else column
+                for column in others
+            ]
         room = min(int(_MAX_NAME_SHARE * self.inner_width), self.inner_width - _RESERVED_WIDTH)
         width = min(self._name_width, room)
         return [replace(name, width=max(name.width, width)), *others]
@@ -152,9 +157,9 @@ class RoutesPane(LiveTable[RouteRow]):
                 safe_text(item.name), "bold" if _is_measured(item) else "dim", is_request=True
             ),
             "rate": Cell(item.rate_text, value=item.rate),
-            "p50": value_cell(duration_text, item.p50),
-            "p99": value_cell(duration_text, item.p99, "second bold" if is_slowest else ""),
-            "max": value_cell(duration_text, item.max, "dim"),
+            "p50": value_cell(item.latency_text, item.p50),
+            "p99": value_cell(item.latency_text, item.p99, "second bold" if is_slowest else ""),
+            "max": value_cell(item.latency_text, item.max, "dim"),
             "errors": Cell(
                 item.errors_text, "bad" if item.failed else "dim", value=item.failed_share
             ),

@@ -19,8 +19,9 @@ from pathlib import Path
 import pytest
 
 from kvtop.analysis.requests.routes import measure_traffic
+from kvtop.collectors.bpf.tracer import Tracer
 from kvtop.collectors.requests.records import MIN_SECONDS_OF_STALL, Exchange
-from kvtop.collectors.requests.responses import MIN_PAUSE_SECONDS
+from kvtop.collectors.requests.responses import MAX_QUIET_SECONDS, MIN_PAUSE_SECONDS
 from kvtop.collectors.requests.route_stats import MIN_UNANSWERED_SECONDS
 from tests.collectors.helpers import processes, read_line
 from tests.collectors.requests.live import (
@@ -73,6 +74,48 @@ def test_a_response_lasts_until_its_last_byte_and_is_reported_once(use_socket_ho
         "200",
         True,
     )
+
+
+LONG_HEADERS = b"HTTP/1.1 200 OK\r\nLink: " + b"a" * 500 + b"\r\nContent-Length: 2\r\n\r\n"
+
+
+@contextmanager
+def paused_response() -> Iterator[tuple[Server, Tracer, socket.socket]]:
+    """Begin a response whose length is beyond the captured bytes, and wait until it is counted."""
+    with serving() as server, tracing(server) as tracer, server.connect() as client:
+        client.sendall(get("/script"))
+        server.write(LONG_HEADERS)
+        time.sleep(MIN_PAUSE_SECONDS)
+        reading = tracer.read()
+        assert len(reading.exchanges) == len(reading.open_ended) == 1
+        yield server, tracer, client
+
+
+def test_the_end_of_a_response_is_confirmed_even_if_sampling_has_begun() -> None:
+    with paused_response() as (server, tracer, client):
+        tracer.settings.keep_requests = 1e6
+        tracer.apply_settings()
+        server.proceed()
+        finish(client)
+
+        reading = tracer.read()
+
+    assert reading.open_ended == reading.cut_short == []
+
+
+def test_a_response_that_may_go_on_is_cut_short_when_tracing_pauses() -> None:
+    with paused_response() as (_, tracer, _):
+        [request] = tracer.read(is_last=True, pauses=True).cut_short
+
+    assert request.name == "GET /script"
+
+
+@pytest.mark.slow
+def test_a_long_silence_does_not_confirm_the_end_of_a_response() -> None:
+    with paused_response() as (_, tracer, _):
+        time.sleep(MAX_QUIET_SECONDS)
+
+        assert len(tracer.read().cut_short) == 1
 
 
 def test_a_stream_of_events_ends_at_its_first_byte() -> None:

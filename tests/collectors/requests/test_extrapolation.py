@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.analysis.requests.routes import served_traffic
+from kvtop.analysis.requests.routes import Route, served_traffic
 from kvtop.collectors.privacy import Privacy
 from kvtop.collectors.requests.intervals import IntervalAnalyzer, Period
 from kvtop.collectors.requests.reading import TracerReading
+from kvtop.collectors.requests.records import Exchange
 from tests.collectors.requests.synthetic import request
 from tests.factories.run import START, filled
 
@@ -63,3 +64,36 @@ def test_a_request_that_ends_in_a_pause_counts_once_for_the_rate(is_followed: bo
 
     traffic = served_traffic(state)
     assert traffic is not None and traffic.total.rate * traffic.seconds == 4
+
+
+def route_after_pause(ended: list[Exchange], ages: list[float]) -> Route:
+    """Return the route of HTTP/2 requests, of which those of the given ages meet a pause."""
+    analyzer, state = IntervalAnalyzer(Privacy(tuple)), filled(2, has_cluster=False)
+    analyzer.limit_size(0)
+    lost = [request(START + 0.5 - age, START + 0.5, is_unanswered=True) for age in ages]
+    first = TracerReading(
+        *([each._replace(is_lost_in_pause=True) for each in some] for some in (ended, lost))
+    )
+    for second, reading in enumerate((first, TracerReading())):
+        period = Period(START + second, START + second + 0.5, 1.0, seconds_after_capture=0.5)
+        state.apply(analyzer.analyze(reading, period).stats)
+    traffic = served_traffic(state)
+    assert traffic is not None
+    return traffic.total
+
+
+FAST = [request(START, START + 0.001) for _ in range(194)]
+
+
+def test_requests_that_outlast_a_capture_make_the_latency_a_lower_bound() -> None:
+    route = route_after_pause(FAST, [0.4] * 6)
+
+    assert (route.count, route.has_lower_bounds) == (200, True)
+    assert route.p99 == pytest.approx(0.4, rel=0.05)
+
+
+def test_requests_that_a_pause_interrupts_count_like_those_that_lasted_longer() -> None:
+    route = route_after_pause([*FAST, request(START, START + 0.3)], [0.1] * 5)
+
+    assert (route.count, route.rate, route.has_lower_bounds) == (200, 200, False)
+    assert route.p99 == pytest.approx(0.3, rel=0.05)

@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
+from typing import Any
+
+import pytest
+
+from kvtop.analysis.requests.routes import served_traffic
 from kvtop.collectors.privacy import Privacy
 from kvtop.collectors.requests.intervals import IntervalAnalyzer, Period
+from kvtop.collectors.requests.protocols.base import UNKNOWN
 from kvtop.collectors.requests.reading import TracerReading
-from kvtop.collectors.requests.responses import MIN_PAUSE_SECONDS, Responses
+from kvtop.collectors.requests.records import Exchange
+from kvtop.collectors.requests.responses import MAX_QUIET_SECONDS, MIN_PAUSE_SECONDS, Responses
 from tests.collectors.requests.synthetic import SERVER, request
+from tests.factories.run import START, filled
 
 OPEN = request(1, 2, is_open=True)
 INCOMPLETE = OPEN._replace(is_response_complete=False)
@@ -45,21 +53,80 @@ def test_a_response_that_resumes_after_it_was_counted_makes_that_latency_a_lower
     assert (route.name, route.count, route.lower_bounds) == (OPEN.name, 0, 1)
 
 
-def test_a_pause_in_tracing_gives_only_a_lower_bound_on_a_route_where_one_has_resumed() -> None:
-    responses, paused = after_a_response_resumed(), OPEN._replace(id=OPEN.id + 1, ended=6)
+def after_counting(exchange: Exchange = OPEN) -> Responses:
+    responses = Responses()
+    assert responses.settle([exchange], 3, is_last=False) == [exchange]
+    return responses
+
+
+def test_a_response_of_unknown_length_is_open_ended_until_the_next_request() -> None:
+    responses = after_counting()
+    assert responses.open_ended(3) == [OPEN]
+
+    responses.settle([OPEN._replace(is_open=False)], 10, is_last=False)
+
+    assert responses.open_ended(10) == responses.take_cut_short() == []
+
+
+@pytest.mark.parametrize("fields", [{"has_next_request": True}, {"label": UNKNOWN}])
+def test_a_reply_whose_latency_cannot_grow_is_not_open_ended(fields: dict[str, Any]) -> None:
+    assert after_counting(OPEN._replace(**fields)).open_ended(3) == []
+
+
+def test_a_response_that_the_kernel_has_forgotten_is_cut_short() -> None:
+    responses = after_counting()
+
+    responses.settle([], 3 + MAX_QUIET_SECONDS, is_last=False)
+
+    assert (responses.open_ended(30), responses.take_cut_short()) == ([], [OPEN])
+
+
+@pytest.mark.parametrize("exchange", [OPEN, INCOMPLETE, INCOMPLETE._replace(stalled_seconds=2.0)])
+def test_a_pause_in_tracing_cuts_a_response_short(exchange: Exchange) -> None:
+    responses = Responses()
+    responses.settle([exchange], 2, is_last=True)
+
     responses.forget_exchanges()
 
-    assert responses.settle([paused], 7, is_last=True) == [paused._replace(is_lower_bound=True)]
+    assert responses.take_cut_short() == [exchange]
+
+
+def test_an_incomplete_response_that_stays_silent_has_only_a_lower_bound() -> None:
+    responses = Responses()
+    assert responses.settle([INCOMPLETE], 3, is_last=False) == []
+    assert responses.open_ended(3) == [INCOMPLETE]
+
+    [counted] = responses.settle([], 3 + MAX_QUIET_SECONDS, is_last=False)
+
+    assert counted.is_lower_bound
 
 
 def test_a_pause_no_longer_ends_a_response_on_a_route_where_one_has_resumed() -> None:
     responses, paused = after_a_response_resumed(), OPEN._replace(id=OPEN.id + 1, ended=5)
+    assert responses.settle([paused], 15, is_last=False) == []
 
-    assert responses.settle([paused], 7, is_last=False) == []
-    assert [exchange.ended for exchange in responses.settle([], 10, is_last=False)] == [5]
+    ended = paused._replace(ended=6, is_open=False)
+
+    assert responses.settle([ended], 17, is_last=False) == [ended]
 
 
-def test_an_incomplete_response_is_not_cut_short_when_tracing_pauses() -> None:
+@pytest.mark.parametrize("is_confirmed", [False, True])
+def test_a_latency_is_a_lower_bound_while_its_response_may_go_on(is_confirmed: bool) -> None:
+    analyzer, state = IntervalAnalyzer(Privacy(tuple)), filled(2, has_cluster=False)
+    analyzer.limit_size(0)
+    readings = (
+        TracerReading([OPEN], responses=1, open_ended=[OPEN]),
+        TracerReading(open_ended=[] if is_confirmed else [OPEN]),
+    )
+    for second, reading in enumerate(readings):
+        state.apply(analyzer.analyze(reading, Period(START + second, START + second + 1, 1)).stats)
+
+    traffic = served_traffic(state)
+
+    assert traffic is not None and traffic.total.has_lower_bounds is not is_confirmed
+
+
+def test_an_incomplete_response_is_not_counted_when_tracing_pauses() -> None:
     assert Responses().settle([INCOMPLETE], 3, is_last=True) == []
 
 

@@ -475,3 +475,22 @@ def test_any_frames_give_ordered_times_and_printable_names(
             assert exchange.seconds >= -1e-9
             assert exchange.name.isprintable()
             assert len(exchange.name) <= MAX_LABEL_LENGTH
+
+
+def test_a_pause_in_tracing_cuts_short_a_response_that_has_begun() -> None:
+    peer = Peer()
+    peer.client(1, get(1) + rpc(3))
+    peer.server(2, headers(1, OK + header_field("content-type", "text/html")) + headers(3))
+    peer.add(3, flags=OPEN)
+
+    reading = peer.streams.decode(peer.records, 3, StreamSampling(), is_last=True)
+
+    assert [request.name for request in reading.cut_short] == ["GET /a"]
+
+
+def test_a_stream_cannot_be_followed_through_a_pause_in_tracing() -> None:
+    peer = Peer()
+    peer.client(1, get(1))
+    peer.server(1, SETTINGS)
+
+    assert [request.is_lost_in_pause for request in peer.read()] == [True]
