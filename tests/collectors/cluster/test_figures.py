@@ -177,6 +177,15 @@ def test_vaults_milliseconds_become_seconds() -> None:
     assert (read.role, read.sync_seconds) == (Role.FOLLOWER, 2.5)
 
 
+def test_the_time_in_vaults_storage_is_not_the_latency_of_its_writes() -> None:
+    """A slow audit log delays every write, and is not part of that time."""
+    metrics = "vault_raft_storage_put_count 10\nvault_raft_storage_put_sum 20\n"
+
+    read = figures("vault", leader={"is_self": True, "raft_committed_index": 7}, metrics=metrics)
+
+    assert (read.writes, read.write_seconds) == (10, None)
+
+
 def test_a_vault_without_raft_is_no_member() -> None:
     assert figures("vault", leader={"is_self": False, "leader_address": ""}).role is None
 
