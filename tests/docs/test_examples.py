@@ -108,7 +108,7 @@ def recording(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def command_recording(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Record a program that serves no requests, so that it is compared by its run time."""
     path = tmp_path_factory.mktemp("examples") / "command.kvtop"
-    program = "def parse(): sum(i * i for i in range(10_000_000))\nparse()"
+    program = "def parse(): sum(i * i for i in range(3_000_000))\nparse()"
     kvtop("record", "-o", path, "--", sys.executable, "-c", program, check=True)
     return path
 
