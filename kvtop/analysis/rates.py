@@ -17,9 +17,10 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping
 from itertools import takewhile
 from math import inf
+from typing import NamedTuple
 
 from kvtop.analysis.time_series import has_children, shown_labels
-from kvtop.model.events import TASK_CLOCK, MachineActivity, ProcessActivity
+from kvtop.model.events import TASK_CLOCK, CommandExit, MachineActivity, ProcessActivity
 from kvtop.model.events.perf_names import SOFTWARE_EVENTS, Ratio
 from kvtop.model.profile.series import Cumulative
 from kvtop.model.state.run_state import RunState
@@ -66,6 +67,29 @@ def scale_to_task_clock(task_clock_cores: float, user_and_system_cores: float) -
     if missing > max(_MAX_SHARE_BETWEEN_CPU_CLOCKS * task_clock_cores, _CORES_LOST_TO_TICKS):
         return None
     return task_clock_cores / user_and_system_cores if user_and_system_cores else 1.0
+
+
+class CommandCpuTime(NamedTuple):
+    """The CPU time of a command that has exited, with all of its descendants."""
+
+    seconds: float
+    has_unreaped_children: bool = False
+    """Whether its user and system time lack children that no parent has waited for."""
+
+
+def command_cpu_time(state: RunState, command: CommandExit) -> CommandCpuTime:
+    """Return a command's CPU time from wait4(2), or from perf if that has seen much more.
+
+    wait4 lacks the children of a parent that ignores SIGCHLD.
+    """
+    reaped, counters = command.user_seconds + command.system_seconds, state.counters
+    totals = (counters.total(label, TASK_CLOCK) for label in counters.labels)
+    counted = sum(total.amount for total in totals if total is not None) / _MS_PER_SECOND
+    # In a single process, the task-clock can be ahead only by steal time and interrupts.
+    if len(state.threads.processes) > 1 and scale_to_task_clock(counted, reaped) is None:
+        return CommandCpuTime(counted, has_unreaped_children=True)
+    is_inexact = any(counters.is_estimate(label, TASK_CLOCK) for label in counters.labels)
+    return CommandCpuTime(reaped, has_unreaped_children=is_inexact)
 
 
 def own_cpu_cores(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import sys
 from collections.abc import Iterator
@@ -83,6 +84,14 @@ def test_a_command_that_discards_its_children_is_marked(command: str, pid_file: 
     total = task_clock_without_perf(command, "discarded", pid_file)
 
     assert total["multiplexed"]
+
+
+@needs_perf
+def test_a_report_has_the_cpu_time_of_discarded_children(pid_file: Path) -> None:
+    report = kvtop("--once", "--", *detaching("discarded", pid_file)).stderr
+
+    [milliseconds] = re.findall(r"CPU time: ≥(\d+) ms", report)
+    assert int(milliseconds) > 0.95 * DAEMON_CPU_MS
 
 
 @pytest.mark.parametrize("command", ["stat", "--once"])

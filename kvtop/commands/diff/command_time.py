@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from kvtop.analysis.command.family import Family
 from kvtop.analysis.command.path_slices import finished_command, path_slices
 from kvtop.analysis.profiles import Measure, profile_of
+from kvtop.analysis.rates import command_cpu_time
 from kvtop.analysis.stacks.extension_functions import extension_weights
 from kvtop.analysis.timeline import timeline_of
 from kvtop.analysis.wall_time.slices import microseconds_by_stack, total_seconds
@@ -53,7 +54,7 @@ def command_timing(state: RunState, native_stacks_only: bool) -> Timing | None:
     command, family = state.command_exit, finished_command(state)
     if command is None or family is None:
         return None
-    cpu_seconds = command.user_seconds + command.system_seconds
+    cpu_seconds = command_cpu_time(state, command).seconds
     by_origin, cpu_samples = _cpu_by_origin(state, cpu_seconds, native_stacks_only)
     by_origin = _limited_to(_measured_cpu_seconds(state, family, cpu_seconds), by_origin)
     tools = set() if native_stacks_only else _system_tools(state, family, by_origin)

@@ -14,7 +14,7 @@ from kvtop.analysis.functions.app_frames import AppFunction
 from kvtop.analysis.functions.source_locations import SourceLocator
 from kvtop.analysis.functions.tables import listed_symbols, located_rows
 from kvtop.analysis.profiles import Measure, profile_of, without_clients
-from kvtop.analysis.rates import cpu_cores
+from kvtop.analysis.rates import command_cpu_time, cpu_cores
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import traffic_in
 from kvtop.analysis.run_metrics import client_totals, failed_operations
@@ -67,6 +67,7 @@ def make_report(session: Session, scope: Scope, diagnosis: Diagnosis | None = No
         target=state.report_title,
         diagnosis=diagnosis,
         command=state.command_exit,
+        command_cpu=state.command_exit and command_cpu_time(state, state.command_exit),
         leader=state.cluster.leader,
         nodes=[node for _, node in sorted(state.cluster.nodes.items())],
         usage=list(state.processes.usage.values()),

@@ -8,6 +8,7 @@ from msgspec import Struct
 
 from kvtop.analysis.cluster.links import LinkFigures
 from kvtop.analysis.cluster.node_figures import NodeFigures
+from kvtop.analysis.rates import CommandCpuTime
 from kvtop.analysis.run_metrics import ClientLoad
 from kvtop.analysis.wall_time.rows import BreakdownRow
 from kvtop.diagnosis.model import Diagnosis
@@ -101,6 +102,7 @@ class RunReport(Struct, frozen=True):
     target: str
     diagnosis: Diagnosis
     command: CommandExit | None
+    command_cpu: CommandCpuTime | None
     leader: str | None
     nodes: Sequence[NodeStatus]
     usage: Sequence[ProcessUsage]
