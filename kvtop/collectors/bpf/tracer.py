@@ -331,7 +331,7 @@ class Tracer:
     def _named(self, requests: list[Exchange]) -> list[Exchange]:
         """Return the requests of the user's own processes, with the names of their routes."""
         own = [each for each in requests if each.pid not in (self.foreign_pids or ())]
-        return self._templates.rename(self._statements.rename(own))
+        return self._templates.relabel(self._statements.relabel(own))
 
     def _watch_short_responses(self, exchanges: list[Exchange]) -> None:
         """Tell the BPF program which responses have not yet reached their Content-Length.

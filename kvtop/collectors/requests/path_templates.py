@@ -111,9 +111,9 @@ class PathTemplates:
         )
         for (endpoint, name), requests in accepted.most_common():
             self._template(endpoint, name, requests)
-        return self.rename(exchanges)
+        return self.relabel(exchanges)
 
-    def rename(self, exchanges: Sequence[Exchange]) -> list[Exchange]:
+    def relabel(self, exchanges: Sequence[Exchange]) -> list[Exchange]:
         """Return the exchanges renamed to their templates, without learning from them."""
         routes = {(each.endpoint, each.label.name) for each in exchanges if each.label.has_path}
         templates = {route: self._template(*route) for route in routes}

@@ -57,9 +57,9 @@ class PreparedStatements:
             MAX_BACKENDS_PER_READING, unknown_seconds, unknown_seconds.__getitem__
         )
         self._polls = {pid: self._look_at(pid) for pid in busiest}
-        return self.rename(exchanges)
+        return self.relabel(exchanges)
 
-    def rename(self, exchanges: Sequence[Exchange]) -> list[Exchange]:
+    def relabel(self, exchanges: Sequence[Exchange]) -> list[Exchange]:
         """Return the exchanges labeled by the SQL that is known so far."""
         return list(map(self._named, exchanges))
 
