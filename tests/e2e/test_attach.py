@@ -99,6 +99,7 @@ def test_another_users_process_is_refused_in_one_line(user: int, reason: str) ->
             "import kvtop.session.program, kvtop.session.collectors.live;"
             "import kvtop.session.cluster.running;"
             "kvtop.collectors.cluster.catalog.shipped_programs();"
+            "kvtop.cli.start.import_analysis();"
             "from kvtop.cli.main import main;"
             "os.setgid(65534); os.setuid(65534); sys.exit(main(sys.argv[1:]))"
         )

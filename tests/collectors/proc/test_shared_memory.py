@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections import Counter
 
 import pytest
 
@@ -50,7 +51,8 @@ def test_the_memory_of_a_service_counts_shared_pages_once() -> None:
         meter = ServiceMeter()
         meter.begin()
         service = Service("forks", parent.pid, (parent.pid, *children_of(parent.pid)))
-        (activity,) = meter._measure((service,), MachineActivity(1.0, 1.0, 0.0, 2)).values()
+        machine = MachineActivity(1.0, 1.0, 0.0, 2)
+        (activity,) = meter._measure((service,), machine, [], Counter()).values()
 
     assert len(service.pids) == 3
     assert activity.memory / 2**20 == pytest.approx(MEGABYTES, abs=25)
