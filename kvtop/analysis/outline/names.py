@@ -29,7 +29,7 @@ _WORD = re.compile(r"[A-Z]{2,}(?![a-z])|[A-Za-z][a-z]+")
 _PASSING_WORD = re.compile(
     r"call|invoke|apply|run|exec|execute|do|handler?|process|dispatch|emit|next|serve|start|main"
     r"|loop|gomp|parallel|wrap(per|ped)?|inner|internal|impl|helper|func|operator|a?enter"
-    r"|[aw]sgi|http|middleware|and|or|to|if|with|for|of|by|from|in|on|may|maybe|try"
+    r"|[aw]sgi|app|http|middleware|and|or|to|if|with|for|of|by|from|in|on|may|maybe|try"
 )
 _BASIC_OPERATIONS = frozenset(("get", "set", "put", "read", "write", "wait"))
 """The operations that every layer of a library has."""

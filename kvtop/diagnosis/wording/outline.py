@@ -378,6 +378,7 @@ def _by_importance(chain: Sequence[AppFunction], calls_server: bool) -> list[int
     package = installed_package(chain[main].frame)
     exits = [list(indices)[-1] for name, indices in by_package if name != package]
     exits = [index for index in exits if not _is_layer(chain[index].frame)]
+    exits = [index for index in exits if not _only_passes_on(chain[index].frame)]
     callers = list(takewhile(lambda index: _is_caller(chain, index, main), reversed(range(main))))
     callers = [index for index in callers if not _is_layer(chain[index].frame)]
     callers = [index for index in callers if not _has_empty_name(chain[index].frame)]

@@ -44,6 +44,13 @@ def test_a_chain_has_the_lines_of_the_application_and_of_its_last_function() -> 
     assert (part.chain[0].line, part.chain[-1].line) == (4, 9)
 
 
+def test_a_framework_is_not_the_caller_of_a_package_that_several_handlers_call() -> None:
+    router, client = package("route", "web/router.py"), package("send", "client/pool.py")
+    handlers = [(15, [router, python(name), client]) for name in ("order", "quote", "stock")]
+    found = outline(*handlers, (55, [python("tidy_up")]))
+    assert [names(part) for part in found.parts] == [["tidy_up"], ["send"]]
+
+
 def test_a_function_has_its_busiest_line() -> None:
     [part] = outline((4, [python("check", line=3)]), (6, [python("check", line=8)])).parts
     assert [(function.symbol, function.line) for function in part.chain] == [("check", 8)]
