@@ -9,11 +9,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import inf
 
+from msgspec.structs import replace
+
 from kvtop.analysis.requests.observed import (
     MAX_REACTION_SECONDS,
     BatchIndex,
 )
 from kvtop.model.events import (
+    KernelState,
     ObservedExchange,
     OnFile,
     OnTimer,
@@ -137,6 +140,9 @@ def fold_parked(intervals: Sequence[ThreadInterval]) -> Sequence[ThreadInterval]
     parked = with_range(intervals[last], intervals[first].start, intervals[last].end)
     if sum(intervals[index].seconds for index in idle) < MIN_IDLE_SHARE_OF_PARKED * parked.seconds:
         return intervals
+    if isinstance(parked.waits_on, OnTimer) and any(intervals[index].waker for index in idle):
+        # The request may have waited for a worker, and the timer be another task's.
+        parked = replace(parked, state=KernelState.UNOBSERVED, waits_on=None)
     return [*intervals[:first], parked, *intervals[last + 1 :]]
 
 

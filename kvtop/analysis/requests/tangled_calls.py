@@ -8,13 +8,16 @@ sockets first, and then runs their tasks in turn, so the last request gets the c
 Calls 1 and 2 are *tangled*, and A and B are their *candidates*. The responses decide: A is answered
 right after response 1, with no idle time between them, so call 1 is A's. If several responses were
 ready, the tasks are taken to run in the order in which the responses were read.
+
+A call that is sent right after an answer may have *queued* for that request's connection. No read
+has made its request ready, so there too only the response can decide.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
 from collections import Counter, deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from operator import attrgetter, itemgetter
 
 from kvtop.model.events import ObservedExchange, ThreadInterval
@@ -43,10 +46,14 @@ class TangledCalls:
         self._overrun = set[int]()
         """The IDs of the calls during which the loop ran other tasks, and was never idle. So many
         responses are then ready at once that their order cannot tell routes apart."""
+        self._queued: dict[int, ObservedExchange] = {}
+        self._queued_before: dict[int, tuple[ObservedExchange, ...]] = {}
+        """For each request, the queued calls whose responses were read between the loop's last idle
+        time and the answer, oldest first."""
         self._claimed: dict[int, ObservedExchange] = {}
         self._replay(exchanges, idle)
         tangled = [one for one in exchanges if len(self._candidates.get(one.id, ())) > 1]
-        if not tangled:
+        if not tangled and not self._queued:
             return
         answered = [one for one in exchanges if not (one.is_call or one.is_unanswered)]
         answered.sort(key=attrgetter("responded"))
@@ -54,6 +61,7 @@ class TangledCalls:
         steps = [self._claim_backward(one, one, needs_both_hints=True) for one in answered]
         for request, step in zip(answered, steps, strict=True):
             self._claim_backward(request, step, needs_both_hints=False)
+        self._assign_queued(answered, {one.id: one for one in exchanges})
         self._assign(sorted(tangled, key=_sent_at))
 
     def _replay(
@@ -68,11 +76,13 @@ class TangledCalls:
         ]
         ready: dict[int, ObservedExchange] = {}
         responses = deque[ObservedExchange](maxlen=_MAX_READY)
-        queue_length, latest_time, latest_id = 0, 0.0, 0
+        of_queued = deque[ObservedExchange](maxlen=_MAX_READY)
+        queue_length, latest_time, latest_id, has_answered = 0, 0.0, 0, False
         for time, is_read, exchange in sorted(steps, key=itemgetter(0)):
             if _was_idle(idle, latest_time, time):
-                ready, queue_length = {}, 0
+                ready, queue_length, has_answered = {}, 0, False
                 responses.clear()
+                of_queued.clear()
             has_run_others = is_read and exchange.is_call and latest_id != exchange.id
             if has_run_others and not _was_idle(idle, exchange.began, time):
                 self._overrun.add(exchange.id)
@@ -82,6 +92,8 @@ class TangledCalls:
                 if exchange.is_call:
                     woken = self._candidates.get(exchange.id, {})
                     responses.append(exchange)
+                if exchange.id in self._queued:
+                    of_queued.append(exchange)
                 latest = list((ready | woken if queue_length else woken).values())[-_MAX_READY:]
                 ready = {one.id: one for one in latest if one.ended >= time}
                 queue_length += 1
@@ -92,6 +104,11 @@ class TangledCalls:
                 responses.popleft()
             if exchange.is_call:
                 self._candidates[exchange.id] = ready
+                if has_answered:
+                    self._queued[exchange.id] = exchange
+            else:
+                has_answered = True
+                self._queued_before[exchange.id] = tuple(of_queued)
 
     def _claim_backward(
         self, request: ObservedExchange, step: ObservedExchange, needs_both_hints: bool
@@ -117,6 +134,29 @@ class TangledCalls:
             if (call := next(filter(leads_to_step, free), None)) is None:
                 return step
             self._claimed[call.id], step = request, call
+
+    def _assign_queued(
+        self, answered: Sequence[ObservedExchange], by_id: Mapping[int, ObservedExchange]
+    ) -> None:
+        """Give each queued call to a request that is answered after its response.
+
+        A call is never taken from a request of another route.
+        """
+
+        def may_own(request: ObservedExchange, call: ObservedExchange) -> bool:
+            parent = by_id.get(call.parent)
+            is_free = parent is None or parent.ended < call.responded or parent.name == request.name
+            return is_free and request.read <= call.began
+
+        served = {request.id for request in self._claimed.values()}
+        for request in (one for one in answered if one.id not in served):
+            free = (one for one in self._queued_before[request.id] if one.id not in self._claimed)
+            fitting = (one for one in free if one.id not in self._overrun and may_own(request, one))
+            if call := next(fitting, None):
+                self._claimed[call.id] = request
+        for call in self._queued.values():
+            if (owner := self._claimed.get(call.id)) and may_own(owner, call):
+                self.owners[call.id] = owner
 
     def _assign(self, tangled: Sequence[ObservedExchange]) -> None:
         """Set `owners`. Requests of one route are alike, so they share the unclaimed calls."""

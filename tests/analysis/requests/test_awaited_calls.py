@@ -16,6 +16,7 @@ from kvtop.model.events import (
     Precision,
     RequestObservations,
     ThreadInterval,
+    ThreadState,
 )
 
 PID, SENDER, OTHER_HANDLER = 7, 20, 21
@@ -94,3 +95,15 @@ def test_a_task_that_polls_for_the_commit_waits_for_its_peers():
     polls = (timeout(start, start + 5) for start in range(0, 30, 5))
 
     assert phases(*polls, sender=PID)[Phase.REPLICATION] == 25
+
+
+@pytest.mark.parametrize(("waker", "is_timer"), [(0, True), (SENDER, False)])
+def test_a_timer_does_not_get_the_time_of_a_wait_that_a_worker_has_ended(waker, is_timer):
+    first = wait(0, 24, KernelState.EVENTS, waker=waker)
+    running = KernelState.RUNNING
+    intervals = first, wait(24, 25, running), timeout(25, 29), wait(29, 30, running)
+    batch = RequestObservations(1.0, (1,), (served(1, PID, 30),), intervals, ())
+
+    [request] = Attributor(batch).requests()
+
+    assert any(stage.work.state is ThreadState.TIMER for stage in request.stages) == is_timer

@@ -55,6 +55,16 @@ def calls_by_request(script: str) -> dict[str, list[str] | None]:
     }
 
 
+def test_calls_that_have_queued_for_a_connection_go_to_one_request_each():
+    found = calls_by_request(
+        "read a1, send x1, idle, read a2, send x2, idle, read a3, idle, read a4, idle,"
+        "read a5, idle, receive x1, receive x2, answer a1, answer a2, send x3, send x4, idle,"
+        "receive x3, receive x4, answer a3, answer a4, send x5, idle, receive x5, answer a5"
+    )
+
+    assert list(found.values()) == [["x"]] * 5
+
+
 def test_a_call_belongs_to_the_request_that_is_answered_after_its_response():
     assert calls_by_request(
         "read a, read b, send x, send y, idle, receive x, answer a, idle, receive y, answer b"
