@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import re
+import subprocess
 import sys
+from collections import Counter
 
 import pytest
 
@@ -11,7 +14,7 @@ from kvtop.config.values import TRACE_VIEWS, trace_views
 from kvtop.model.events.trace import TRACE_NAMES
 from kvtop.report.schemas import REPORT
 from tests.collectors.helpers import kvtop
-from tests.environment import TRACEPOINTS, needs
+from tests.environment import TRACEPOINTS, needs, needs_tool
 from tests.schemas import parse_valid
 
 PROGRAM = """
@@ -75,3 +78,23 @@ def test_a_command_is_traced_from_start_to_end_and_its_recording_has_the_tables(
     assert traces["memory"] is not None or report["collectors"]["memory"]["reason"]
     assert parse_valid(REPORT, kvtop(recording, "--json").stdout)["traces"] == traces
     assert "SYSTEM CALLS (in " in kvtop(recording, "--once").stdout
+
+
+@pytest.mark.live
+@needs(TRACEPOINTS)
+@needs_tool("strace")
+def test_a_short_command_has_the_calls_that_strace_sees(tmp_path) -> None:
+    command, log = ("sh", "-c", "(:); exec true"), tmp_path / "strace.txt"
+    subprocess.run(["strace", "-fc", "-U", "name,calls", "-o", log, *command], check=True)
+    expected = Counter({name: int(n) for name, n in re.findall(r"(\w+) +(\d+)", log.read_text())})
+    del expected["total"]
+
+    report = parse_valid(
+        REPORT, kvtop("--once", "--json", "--trace=syscalls", "--", *command).stdout
+    )
+
+    counts = Counter()
+    for row in report["traces"]["syscalls"]["rows"]:
+        counts[row["call"]] += row["count"]
+    del expected["rt_sigreturn"]  # It does not return.
+    assert counts == expected

@@ -45,32 +45,47 @@ _MIN_CALLS_OF_SLOWED_THREAD = 100
 _MAX_ERRNO = 4095
 
 
+class OpenFile(Struct):
+    """What /proc has shown for a descriptor."""
+
+    name: str = ""
+    """A sanitized path or socket description, or "" if it is unknown."""
+    read_at_ns: int = 0
+    earlier_name: str = ""
+    """The name that the descriptor is known to have had before that."""
+
+
 class OpenFiles:
-    """Caches the names of the files behind descriptors for a few seconds."""
+    """Caches the names of the files behind descriptors for a few seconds.
+
+    Calls arrive late, so /proc may already show the next file with that descriptor. A name is
+    therefore certain only once the calls up to the time of its reading have arrived.
+    """
 
     def __init__(self) -> None:
-        self._known = BoundedDict[tuple[int, int], tuple[str, float]](_MAX_CACHED_FILES)
+        self._known = BoundedDict[tuple[int, int], OpenFile](_MAX_CACHED_FILES)
         self._sockets = Sockets()
         self._lookups, self._counted_since = 0, 0.0
 
-    def name(self, pid: int, fd: int) -> str:
-        """Return a sanitized path or socket description, or "" if it is unknown."""
-        now = time.monotonic()
-        known_name, read_at = self._known.get((pid, fd), ("", -inf))
-        if now - read_at < _FILE_NAME_SECONDS:
-            return known_name
+    def look_up(self, pid: int, fd: int) -> OpenFile:
+        """Return the file behind a descriptor. `closed` may still correct its name."""
+        now, known = time.monotonic(), self._known.get((pid, fd))
+        if known is not None and now - known.read_at_ns / 1e9 < _FILE_NAME_SECONDS:
+            return known
+        known = known or OpenFile()
         if now - self._counted_since >= 1.0:
             self._counted_since, self._lookups = now, 0
         self._lookups += 1
         if self._lookups > _MAX_LOOKUPS_PER_SECOND:
-            return known_name
-        name = self._read_name(pid, fd)
-        self._known[pid, fd] = name, now
-        return name
+            return known
+        file = OpenFile(self._read_name(pid, fd), time.monotonic_ns(), known.name)
+        self._known[pid, fd] = file
+        return file
 
-    def closed(self, pid: int, fd: int) -> None:
-        """Forget a descriptor, because its number will be reused."""
-        self._known.pop((pid, fd), None)
+    def closed(self, pid: int, fd: int, time_ns: int) -> None:
+        """Forget a descriptor, and withdraw a name that was read after it had been closed."""
+        if (file := self._known.pop((pid, fd), None)) and time_ns < file.read_at_ns:
+            file.name = file.earlier_name
 
     def _read_name(self, pid: int, fd: int) -> str:
         target = proc_link(f"{live_task(pid)}/fd/{fd}")
@@ -90,6 +105,7 @@ _RESTART_ERRORS = {
     514: "ERESTARTNOHAND",
     516: "ERESTART_RESTARTBLOCK",
 }
+_FORKS = "clone", "clone3", "fork", "vfork"
 _FD_NAMES = ("fd", "epfd", "sockfd", "fildes", "ufd", "mqdes")
 
 
@@ -98,6 +114,14 @@ class _Key(Struct, frozen=True):
     tid: int
     number: int
     file: str
+
+
+class _Call(Struct, frozen=True):
+    pid: int
+    tid: int
+    number: int
+    duration_ns: int | None
+    returned: int
 
 
 class Syscalls(TracepointCollector):
@@ -114,6 +138,10 @@ class Syscalls(TracepointCollector):
         """Each thread's current system call, by TID: (start in ns, number, first argument)."""
         self._names = names()
         self._files = OpenFiles()
+        self._held: list[tuple[_Call, OpenFile]] = []
+        """The calls whose file's name is not certain yet."""
+        self._launcher = 0
+        """The PID of a command that has not been executed yet, or 0."""
 
     def prepare(self, formats: dict[str, TracepointFormat]) -> None:
         """Look up the fields of the entry and exit tracepoints."""
@@ -121,6 +149,11 @@ class Syscalls(TracepointCollector):
         self._enter_id, self._exit_id = enter.id, leave.id
         self._enter = enter.reader("id", "args")
         self._exit = leave.reader("id", "ret")
+
+    def start_window(self) -> None:
+        """Leave out the time so far, and the calls of kvtop's launcher before its exec."""
+        super().start_window()
+        self._launcher = next(iter(self._pids), 0)
 
     def open_counter(self, pids: tuple[int, ...]) -> SyscallCounter:
         """Count all system calls."""
@@ -150,29 +183,51 @@ class Syscalls(TracepointCollector):
                 self._on_exit(time_ns, pid, tid, number, returned)
             elif kind == GAP:
                 pending.clear()
+                self._count_held(inf)
+        if self._stream is None or self._finished_at < inf:
+            self._count_held(inf)
+        else:
+            self._count_held(self._stream.timer.counts.delivered_until)
 
     def _on_exit(self, time_ns: int, pid: int, tid: int, number: int, returned: int) -> None:
         began_ns, entered_number, argument = self._pending.pop(tid, (0, -1, 0))
-        if number < 0:
+        name = self._names.get(number, "")
+        if number < 0 or (name in _FORKS and not returned):  # A fork also returns in the child.
             return
-        saw_entry = entered_number == number
-        file = self._file(pid, number, argument) if saw_entry else ""
-        key = _Key(pid, tid if len(self._totals) < _MAX_ROWS_BY_THREAD else 0, number, file)
-        totals = self._totals.totals_for(key)
-        totals.add(time_ns - began_ns if saw_entry else None)
-        if -_MAX_ERRNO <= returned < 0:
-            totals.breakdown[-returned] += 1
-
-    def _file(self, pid: int, number: int, argument: int) -> str:
-        """Return the file that a call operated on, or "" if its first argument is no descriptor."""
-        call, fd = self._names.get(number, ""), argument & 0xFFFFFFFF
+        if name == "execve" and pid == self._launcher:
+            self._launcher = 0
+            self._held.clear()
+            self._totals.clear_slice()
+        if entered_number != number:
+            self._count(_Call(pid, tid, number, None, returned), "")
+            return
+        call, fd = _Call(pid, tid, number, time_ns - began_ns, returned), argument & 0xFFFFFFFF
         is_negative = fd >= 1 << 31
-        if is_negative or len(self._totals) >= _MAX_ROWS_BY_FILE or not _takes_file(call):
-            return ""
-        file = self._files.name(pid, fd)
-        if call == "close":
-            self._files.closed(pid, fd)
-        return file
+        if is_negative or len(self._totals) >= _MAX_ROWS_BY_FILE or not _takes_file(name):
+            self._count(call, "")
+            return
+        file = self._files.look_up(pid, fd)
+        if name == "close":
+            self._files.closed(pid, fd, time_ns)
+        if time_ns < file.read_at_ns and file.name != file.earlier_name:
+            self._held.append((call, file))
+        else:
+            self._count(call, file.name)
+
+    def _count_held(self, delivered_until: float) -> None:
+        held, self._held = self._held, []
+        for call, file in held:
+            if file.read_at_ns / 1e9 <= delivered_until:
+                self._count(call, file.name)
+            else:
+                self._held.append((call, file))
+
+    def _count(self, call: _Call, file: str) -> None:
+        tid = call.tid if len(self._totals) < _MAX_ROWS_BY_THREAD else 0
+        totals = self._totals.totals_for(_Key(call.pid, tid, call.number, file))
+        totals.add(call.duration_ns)
+        if -_MAX_ERRNO <= call.returned < 0:
+            totals.breakdown[-call.returned] += 1
 
     def coarser(self, key: _Key) -> _Key:
         """Return a key without the process, the thread and the file."""

@@ -129,16 +129,35 @@ def test_errors_are_named_or_else_shown_as_numbers() -> None:
 
 
 @pytest.mark.live
+@needs(TRACEPOINTS)
+def test_a_call_does_not_get_the_file_that_has_reused_its_descriptor(tmp_path: Path) -> None:
+    collector, numbers = make_collector(), {name: number for number, name in names().items()}
+    with (tmp_path / "later").open("w") as file:
+        events = [
+            event._replace(pid=os.getpid())
+            for time_ns, call in enumerate(("pread64", "close", "pwrite64"))
+            for event in (
+                enter(time_ns, 10, numbers[call], file.fileno()),
+                leave(time_ns, 10, numbers[call]),
+            )
+        ]
+        collector.take(events)
+
+    files = {call: row.file for (_, call), row in rows(collector).items()}
+    assert files == {"pread64": "", "close": "", "pwrite64": str(tmp_path / "later")}
+
+
+@pytest.mark.live
 def test_descriptors_have_the_names_of_files_and_sockets(tmp_path: Path) -> None:
     files = OpenFiles()
     with (tmp_path / "data\x1b[31m").open("w") as file, socket.create_server(("127.0.0.1", 0)) as s:
-        name = files.name(os.getpid(), file.fileno())
+        name = files.look_up(os.getpid(), file.fileno()).name
         assert name.endswith("data\\x1b[31m") and name.isprintable()
-        assert files.name(os.getpid(), s.fileno()) == f"tcp 127.0.0.1:{s.getsockname()[1]}"
+        assert files.look_up(os.getpid(), s.fileno()).name == f"tcp 127.0.0.1:{s.getsockname()[1]}"
     with socket.socket(socket.AF_UNIX) as server:
         server.bind(str(tmp_path / "s"))
-        assert OpenFiles().name(os.getpid(), server.fileno()) == f"unix {tmp_path / 's'}"
-    assert OpenFiles().name(os.getpid(), 99_999) == ""
+        assert OpenFiles().look_up(os.getpid(), server.fileno()).name == f"unix {tmp_path / 's'}"
+    assert OpenFiles().look_up(os.getpid(), 99_999).name == ""
 
 
 PROGRAM = """
