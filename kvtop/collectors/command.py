@@ -398,10 +398,10 @@ class Command:
     async def stop(self) -> None:
         """Terminate the program and its descendants, kill them if necessary, and close the pipes.
 
-        If a foreground program has already exited, its descendants keep running, as under time(1).
+        If a foreground program has exited by itself, its descendants go on, as under time(1).
         """
-        has_exited = self.ended.is_set()
-        self._stopped = self._stopped or not has_exited
+        self._stopped = self._stopped or not self.ended.is_set()
+        has_exited = self._ending is not None and not self._ending.is_interrupted
         if self._process is not None:
             if self.pid and not (has_exited and self._foreground):
                 await self._terminate()

@@ -26,6 +26,7 @@ from kvtop.util.process import adopt_orphans, die_with_parent
 _NAME = b"reaper"
 """The reaper's name and command line. They do not mention kvtop or the command, so that it outlives
 ``pkill -9 -f kvtop``."""
+STOP_SIGNALS = signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT
 _MAX_MESSAGE_BYTES = 4096
 _TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 
@@ -84,6 +85,11 @@ class Ending(NamedTuple):
     """Whether descendants were still running. ``usage`` lacks their context switches."""
     may_miss_children: bool = False
     """Whether ``usage`` may lack whole processes, because their parent has ignored SIGCHLD."""
+
+    @property
+    def is_interrupted(self) -> bool:
+        """Whether the command was told to stop, as by Ctrl-C, so that its daemons must stop too."""
+        return -os.waitstatus_to_exitcode(self.wait_status) in STOP_SIGNALS
 
     def is_lower_bound(self, event: str) -> bool:
         """Return whether a count of `Usage.events_since` may be too low."""

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.live
 
 DAEMON_CPU_MS = 500
 DETACHES = f"""
-import os, signal, sys, time
+import contextlib, os, signal, sys, time
 mode = sys.argv[1]
 if mode == "on request":
     input()
@@ -42,7 +42,7 @@ if not os.fork():
         time.sleep(60)
     os._exit(0)
 os.close(working)
-if mode != "discarded":
+with contextlib.suppress(ChildProcessError):  # That is raised once a discarded child is gone.
     os.wait()
 os.read(done, 1)
 if mode in ("holds", "on request"):
@@ -104,6 +104,16 @@ async def test_a_daemon_ends_with_a_stopped_kvtop(
         running.send_signal(number)
 
         await until(lambda: not process_exists(int(pid_file.read_text())), seconds=30)
+
+
+@pytest.mark.parametrize("command", ["stat", "--once"])
+def test_a_daemon_that_ignores_signals_ends_with_an_interrupted_command(
+    command: str, pid_file: Path
+) -> None:
+    script = f"trap '' TERM; setsid sleep 60 >&- 2>&- & echo $! >{pid_file}; kill -INT $$"
+
+    assert kvtop(command, "--", "sh", "-c", script).returncode == 128 + signal.SIGINT
+    assert not process_exists(int(pid_file.read_text()))
 
 
 @pytest.mark.parametrize("has_perf", [False, pytest.param(True, marks=needs_perf)])

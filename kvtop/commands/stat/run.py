@@ -19,12 +19,13 @@ from kvtop.commands.stat.perf_counts import PerfCounter, PerfError
 from kvtop.config.settings import UsageError
 from kvtop.linux.permissions import may_sample_kernel, perf_errno
 from kvtop.linux.procfs import EVERY_PID, process_exists
+from kvtop.linux.reaper import STOP_SIGNALS
 from kvtop.model.events import TASK_CLOCK
 from kvtop.model.events.perf_names import counter_name
 from kvtop.util.process import signal_name
 from kvtop.util.signals import not_ignored
 
-_STOP_SIGNALS = not_ignored(signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
+_STOP_SIGNALS = not_ignored(*STOP_SIGNALS)
 _SI_KERNEL = 0x80
 """The ``si_code`` of a signal from the terminal, which the command has received too."""
 _POLL_SECONDS = 0.25
@@ -65,7 +66,7 @@ def measure(options: StatOptions) -> Measurement:
         began_at = time.monotonic()
         waiter.start_command()
         waiter.wait(options.max_seconds, kernel.poll if kernel else None)
-        is_cut_short = counted_command is not None and waiter.stop_command()
+        is_cut_short = bool(counted_command) and not waiter.has_ended() and waiter.stop_command()
         seconds = time.monotonic() - began_at
 
         from_kernel = kernel.stop() if kernel else {}
@@ -170,8 +171,14 @@ class _Waiter:
                 poll()
 
     def stop_command(self) -> bool:
-        """End the command, and return whether it was still running."""
-        if self._command is None or self.has_ended():
+        """End the command and its daemons, unless it has exited by itself.
+
+        Returns whether the command was still running.
+        """
+        if self._command is None:
+            return False
+        was_running, ending = not self.has_ended(), self._command.ending
+        if ending is not None and not (ending.is_interrupted or self.stop_signal):
             return False
         self._command.send(signal.SIGTERM)
         deadline = time.monotonic() + _GRACE_SECONDS
@@ -180,7 +187,7 @@ class _Waiter:
             time.sleep(_POLL_SECONDS / 10)
         self._command.send(signal.SIGKILL)
         self.wait(inf)
-        return True
+        return was_running
 
     def note_pending_signals(self) -> None:
         """Take the signals that have arrived since the end, so that they do not lose the counts."""
