@@ -78,7 +78,7 @@ def _measure_all(related: Mapping[int, ProcStat]) -> dict[int, Shared]:
     shared = {}
     for pid, stat in related.items():
         keep_to_budget()
-        measured = _sampled(stat, sizes[families[pid]]) if stat.rss > MAX_RSS else _counted(pid)
+        measured = _sampled(stat, sizes[families[pid]]) if stat.rss > MAX_RSS else _counted(stat)
         if measured is not None:
             shared[pid] = measured
     return shared
@@ -88,12 +88,13 @@ def _family_of(stat: ProcStat) -> int:
     return stat.parent if stat.is_forked_copy else stat.pid
 
 
-def _counted(pid: int) -> Shared | None:
-    rollup = proc_bytes(f"{live_task(pid)}/smaps_rollup")
+def _counted(stat: ProcStat) -> Shared | None:
+    rollup = proc_bytes(f"{live_task(stat.pid)}/smaps_rollup")
     sizes = {name: int(kib) << 10 for name, kib in _SIZE.findall(rollup)}
     if not sizes:
         return None
-    total = sizes[b"Rss"] - sizes[b"Pss"]
+    # The RSS that this is subtracted from is approximate, and too low for a small process.
+    total = max(0, min(stat.rss, sizes[b"Rss"]) - sizes[b"Pss"])
     # Linux has reported Pss_Anon since 5.3.
     return Shared(total, min(total, sizes[b"Anonymous"] - sizes.get(b"Pss_Anon", 0)))
 

@@ -45,6 +45,20 @@ async def test_the_pages_that_forks_share_count_once(
 
 
 @pytest.mark.live
+async def test_small_processes_of_one_program_keep_their_own_pages() -> None:
+    with processes(*[("sh", "-c", "echo; read line")] * 3) as shells:
+        list(map(read_line, shells))
+        # The kernel adds up the RSS in batches for each CPU, so it can be far too low.
+        exact = filter(None, (read_stat(shell.pid) for shell in shells))
+        stats = [stat._replace(rss=stat.rss // 2) for stat in exact]
+        memory = SharedMemory()
+        await until(lambda: memory.poll(stats)[shells[0].pid].total)
+        shared = memory.poll(stats)
+
+    assert min(stat.rss - shared[stat.pid].total for stat in stats) > 50_000
+
+
+@pytest.mark.live
 def test_the_memory_of_a_service_counts_shared_pages_once() -> None:
     with processes((sys.executable, "-c", FORKS)) as (parent,):
         read_line(parent)
