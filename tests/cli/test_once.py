@@ -182,6 +182,7 @@ def test_a_signal_leaves_a_complete_recording(number: signal.Signals, tmp_path: 
     out, _ = running.communicate(timeout=30)
     assert running.returncode == 128 + number
     assert json.loads(out)["run"]["interrupted"]
+    assert "Collecting samples" not in out
     recording = Recording.open(file)
     assert list(recording.events())
     assert not recording.warning
