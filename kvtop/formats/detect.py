@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import io
-import os
 import re
 import zlib
 from enum import StrEnum
@@ -140,7 +139,7 @@ def detect(head: bytes, was_gzipped: bool = False) -> Format:
     if head.startswith(GZIP_MAGIC):
         return Format.RECORDING if is_recording(head) else Format.PPROF
     # The head may end in the middle of a character.
-    text = os.fsencode(as_text(io.BytesIO(head), head, errors="replace").read()).lstrip()
+    text = as_text(io.BytesIO(head), head, errors="replace").read().encode().lstrip()
     for magic, advice in _UNSUPPORTED_MAGIC.items():
         if re.match(magic, head) or re.match(magic, text):
             raise UnknownFormatError(advice)

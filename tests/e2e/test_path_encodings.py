@@ -192,3 +192,12 @@ def test_an_editable_installation_starts_from_a_directory_that_is_not_ascii(tmp_
     version = output_of([tmp_path / "venv/bin/python", "-Pm", "kvtop", "--version"], environment)
 
     assert kvtop.__version__.encode() in version
+
+
+def test_a_profile_with_accents_is_read_in_an_ascii_locale(tmp_path: Path) -> None:
+    (profile := tmp_path / "a.folded").write_text("main;café 2\n")
+    ascii_only = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
+
+    output_of([*KVTOP, "flame", profile, "-o", tmp_path / "a.svg"], os.environ | ascii_only)
+
+    assert "café" in (tmp_path / "a.svg").read_text()
