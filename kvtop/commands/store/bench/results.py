@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import zlib
 from collections.abc import Callable, Mapping, Sequence
+from json import JSONDecodeError
 from pathlib import Path
 from statistics import fmean
 
@@ -46,6 +47,11 @@ class BenchmarkResult(Struct, frozen=True):
 Results = Mapping[str, BenchmarkResult]
 """The result of each benchmark, by name."""
 
+_ERRORS_OF_PYPERF = (
+    *(ValueError, KeyError, TypeError, AttributeError, EOFError, OverflowError),
+    RecursionError,
+)
+"""What pyperf raises for a file that is not one of its results."""
 _COLUMNS: dict[str, Callable[[BenchmarkResult], str]] = {
     "Ops/s": lambda result: number(1 / result.cost.value) if result.is_time else MISSING,
     "p99": lambda result: duration_text(result.p99),
@@ -59,7 +65,9 @@ def read_results(path: Path) -> Results:
         return results_of(pyperf.BenchmarkSuite.load(str(path)))
     except OSError as error:
         raise UsageError(f"cannot read {path}: {error.strerror or error}.") from error
-    except (ValueError, KeyError, TypeError, AttributeError, EOFError, OverflowError) as error:
+    except JSONDecodeError as error:
+        raise UsageError(f"{path} is not a pyperf result: {error}.") from error
+    except _ERRORS_OF_PYPERF as error:
         raise UsageError(f"{path} is not a pyperf result.") from error
     except zlib.error as error:
         raise UsageError(f"cannot read {path}: its gzip data is damaged.") from error

@@ -198,7 +198,13 @@ def test_bad_usage_exits_with_2(argv: list[str], message: str, capfd: Capture) -
     assert message in capfd.readouterr().err
 
 
-@pytest.mark.parametrize("text", ["[]", "{}", '{"version": "1.0", "benchmarks": 3}', "", "\0\0"])
+@pytest.mark.parametrize(
+    "text",
+    [
+        *("[]", "{}", '{"version": "1.0", "benchmarks": 3}', "", "\0\0"),
+        pytest.param("[" * 1_000_000, id="deep"),
+    ],
+)
 def test_an_invalid_baseline_exits_with_2(text: str, tmp_path: Path) -> None:
     path = tmp_path / "none.json"
     path.write_text(text)
