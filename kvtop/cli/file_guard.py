@@ -119,6 +119,8 @@ def check_outputs(
     _reject_any(files, map(file_identity, all_inputs), "is also an input")
     _reject_any(files, _files_of_command(command), "is used by the profiled command")
     for output in files.values():
+        if output.path.is_file() and not os.access(output.path, os.W_OK):
+            raise _refusal(output, "is read-only")
         if (kind := _kind_of(output)) not in (None, output.kind):
             raise _refusal(output, f"is {kind}")
 

@@ -210,3 +210,16 @@ def test_standard_output_is_not_appended_to_the_input(output: str, status: int) 
         assert subprocess.run(command, stdout=file, timeout=60).returncode == status
 
     assert Path("a.folded").read_text() == "main;work 3\n"
+
+
+@pytest.mark.live
+def test_a_read_only_file_is_not_replaced(tmp_path: Path) -> None:
+    tmp_path.chmod(0o777)
+    Path("my notes.txt").chmod(0o444)
+
+    def refusal() -> str:
+        with pytest.raises(UsageError) as raised:
+            check_outputs([OutputFile("-o", Path("my notes.txt"))])
+        return str(raised.value)
+
+    assert "is read-only" in on_machine({}, refusal, user=0 if os.geteuid() else 65534)
