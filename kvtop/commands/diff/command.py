@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 import re
 import sys
 from enum import StrEnum
@@ -197,6 +198,8 @@ def _split_paths(argument: str) -> list[str]:
 
     URLs may contain commas, so after a URL, only a comma that precedes another URL is a separator.
     """
+    if os.path.lexists(argument):
+        return [argument]
     paths: list[str] = []
     for part in re.split(f"(?i),(?={URL_SCHEME.pattern})", argument):
         paths += [part] if is_url(part) else part.split(",")

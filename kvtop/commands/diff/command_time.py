@@ -24,7 +24,7 @@ from kvtop.model.events import WALL_CLOCK, ThreadState
 from kvtop.model.profile.code_origin import CodeOrigin, code_origin
 from kvtop.model.profile.model import Profile, Split, total_weight
 from kvtop.model.profile.ring import ALL_SAMPLES, Origin
-from kvtop.model.profile.scope import is_clock_event, shown_event
+from kvtop.model.profile.scope import is_clock_event, shown_event, shown_event_other_than_time
 from kvtop.model.profile.stacks import StackTable, merge_counts
 from kvtop.model.profile.units import NANOSECONDS_PER_UNIT, apportion
 from kvtop.model.state.run_state import RunState
@@ -118,6 +118,8 @@ def _cpu_by_origin(
     state: RunState, cpu_seconds: float, native_stacks_only: bool
 ) -> tuple[dict[Origin, _Seconds], int]:
     """Return the CPU seconds of each thread's stacks, and the number of samples behind them."""
+    if shown_event_other_than_time(state.perf):
+        return {}, 0
     measure = Measure.NATIVE if native_stacks_only and len(state.perf) else Measure.CPU
     profile = profile_of(state, ALL_SAMPLES, measure, "period")
     from_perf = total_weight(profile.samples_by_thread) * (1 - profile.runtime.share)
@@ -150,6 +152,8 @@ def _extension_seconds(state: RunState, cpu_seconds: float) -> dict[str, float]:
 
     File names are ignored, because they change between versions.
     """
+    if shown_event_other_than_time(state.perf):
+        return {}
     native = profile_of(state, ALL_SAMPLES, Measure.NATIVE, "period")
     weights = extension_weights(state.table, native.counts)
     factor = _seconds_per_event(state, cpu_seconds)

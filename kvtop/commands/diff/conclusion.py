@@ -239,12 +239,12 @@ def _explains(
 def _is_too_small_for_latency(
     culprit: Culprit, rows: Sequence[MetricChange], normalizer: Normalizer, load: LoadChange
 ) -> bool:
-    """Return whether latency leads the result, and changed far more than the culprit explains.
+    """Return whether latency decides the result, and changed far more than the culprit explains.
 
     A request can wait for the CPU time of all others that are in progress.
     """
     is_cpu_per_request = normalizer.basis is Basis.OPERATION and normalizer.in_seconds
-    if not (is_cpu_per_request and rows and rows[0].metric.name in LATENCIES):
+    if not (is_cpu_per_request and any(row.metric.name in LATENCIES for row in rows)):
         return False
     requests = 1 + max(load.before.concurrency, load.after.concurrency)
     change = abs(load.after.latency - load.before.latency)

@@ -51,7 +51,7 @@ def parse_condition(text: str) -> GateCondition:
         raise ConditionError(f"{error}; use {_EXAMPLES}") from None
     in_seconds = unit in UNIT_SECONDS
     if unit not in ("%", "pp") and not in_seconds:
-        raise ConditionError(f"{text!r} must end in %, pp, s or ms, {_EXAMPLES}")
+        raise ConditionError(f"{text!r} must end in one number with %, pp, s or ms, {_EXAMPLES}")
     is_always_exceeded = number < 0 if above else number > 0
     if is_always_exceeded:
         raise ConditionError(

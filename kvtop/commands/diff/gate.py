@@ -22,7 +22,7 @@ from kvtop.commands.diff.functions import (
 )
 from kvtop.commands.diff.metrics import MetricChange
 from kvtop.commands.diff.model import CPU_TIME, FAILED, FAILED_OPERATIONS, LATENCIES, RUN_TIME, Pair
-from kvtop.commands.diff.run_time import RunTimeChange
+from kvtop.commands.diff.run_time import MIN_NOTABLE_SECONDS, RunTimeChange
 from kvtop.config.settings import UsageError
 from kvtop.model.profile.statistics import Difference, Estimate, sample_size_factor
 from kvtop.util.sanitize import safe_text
@@ -396,11 +396,16 @@ class Gate(Struct, frozen=True):
 def _on_equal_hosts(
     before: Estimate, after: Estimate, run_time: RunTimeChange, is_rise: bool
 ) -> tuple[Estimate, Estimate]:
-    """Remove the run-queue delay that could hide a change between two single runs."""
+    """Remove the run-queue delay and the start-up noise that could hide a change in single runs."""
     added = run_time.run_queue.delta
     if is_rise:
-        return replace(before, value=before.value + min(added, 0.0)), after
-    return before, replace(after, value=after.value - max(added, 0.0))
+        shifts = min(added, 0.0), MIN_NOTABLE_SECONDS
+    else:
+        shifts = MIN_NOTABLE_SECONDS, -max(added, 0.0)
+    return (
+        replace(before, value=before.value + shifts[0]),
+        replace(after, value=after.value + shifts[1]),
+    )
 
 
 def _size(change: Difference, condition: GateCondition) -> float:

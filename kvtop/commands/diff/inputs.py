@@ -46,7 +46,7 @@ from kvtop.commands.diff.time_blocks import (
 )
 from kvtop.config.settings import UsageError
 from kvtop.diagnosis.model import Severity
-from kvtop.formats.model import ReadOptions, RecordedProfile
+from kvtop.formats.model import ReadOptions, RecordedProfile, measures_cpu_time
 from kvtop.formats.url import is_clickhouse_url
 from kvtop.model.events import MarkerKind, SampleBatch, StackSample
 from kvtop.model.profile.code_origin import (
@@ -60,7 +60,7 @@ from kvtop.model.profile.hotspots import busiest_lines
 from kvtop.model.profile.matching import match_stacks, move_stacks
 from kvtop.model.profile.model import Profile
 from kvtop.model.profile.ring import SampleRing
-from kvtop.model.profile.scope import is_clock_event
+from kvtop.model.profile.scope import is_clock_event, shown_event_other_than_time
 from kvtop.model.profile.stacks import StackTable, remap_counts
 from kvtop.model.profile.units import SAMPLES_UNIT, common_unit
 from kvtop.model.state.leadership import describe_election
@@ -85,6 +85,7 @@ def open_pair(
     )
     runs = _load_runs(paths, table, selection)
     before, after = runs[: len(before_paths)], runs[len(before_paths) :]
+    _require_one_event(runs)
     match_ports(runs)
     per_run = _is_per_run(runs, selection)
     for run in runs:
@@ -137,6 +138,15 @@ def share_no_code(table: StackTable, before: Sequence[Run], after: Sequence[Run]
         names.append({each.symbol for each in own if code_origin(each) is CodeOrigin.APPLICATION})
     is_mostly_new = len(names[0] & names[1]) < min(map(len, names)) / 2
     return is_mostly_new and files[0].isdisjoint(files[1])
+
+
+def _require_one_event(runs: Sequence[Run]) -> None:
+    """Raise UsageError if perf has sampled different things, such as time and page faults."""
+    events = {run.event.partition(":")[0] for run in runs if run.event and run.unit == SAMPLES_UNIT}
+    kinds = {"CPU time" if measures_cpu_time(event) else event for event in events}
+    if len(kinds) > 1:
+        first, second, *_ = map(safe_text, sorted(kinds))
+        raise UsageError(f"cannot compare a profile of {first} with a profile of {second}.")
 
 
 def _detailed_stack(table: StackTable, stack: int, attributed: int) -> int:
@@ -308,6 +318,8 @@ def _load_run(path: str, table: StackTable, selection: Selection) -> Run:
         run.warnings = [finding for finding in findings if finding.severity >= Severity.WARNING]
         if not (selection.is_partial or selection.everything):
             run.findings = findings
+    if timing and run.is_recording and state and (event := shown_event_other_than_time(state.perf)):
+        run.notes = [*run.notes, f"its samples are not of time; for those, add --event {event}"]
     run.timing = timing
     return _moved(run, profile.table, table)
 

@@ -14,7 +14,7 @@ from kvtop.commands.diff.metrics import MetricChange
 from kvtop.commands.diff.model import CPU_TIME, RUN_TIME, Pair, Timing
 from kvtop.model.profile.statistics import USUAL_RUN_DIFFERENCE
 
-_MIN_NOTABLE_SECONDS = 0.02
+MIN_NOTABLE_SECONDS = 0.02
 """Absolute changes in run time up to this size count as noise. Process start-up alone varies by
 about this much.
 """
@@ -34,7 +34,7 @@ class Seconds(NamedTuple):
     @property
     def is_notable(self) -> bool:
         """Whether the before and after times differ by more than normal run-to-run noise."""
-        return abs(self.delta) > max(USUAL_RUN_DIFFERENCE * min(self), _MIN_NOTABLE_SECONDS)
+        return abs(self.delta) > max(USUAL_RUN_DIFFERENCE * min(self), MIN_NOTABLE_SECONDS)
 
 
 class RunTimeChange(Struct, frozen=True):

@@ -51,6 +51,8 @@ class Service(Struct, frozen=True):
     routes: Mapping[str, Service] = field(default_factory=dict)
     queued: float | None = None
     """The seconds of the latency that a request waits for a worker, or None if that is unknown."""
+    median: float | None = None
+    """The p50, if it is not ``latency``, which is then the mean and the p99."""
     file: str = "/srv/shop.py"
     noise: Sequence[float] = (1.0, 1.01) * (_BLOCKS // 2)
     """The factor by which the rate and the latency of each block differ from the mean."""
@@ -93,6 +95,8 @@ class Service(Struct, frozen=True):
         gauges = {FAILED: (failed, 1.0), MEMORY: (self.memory, 1.0)}
         if self.latency is not None:
             gauges["p50"] = self.latency * noise, 1.0
+            if self.median is not None:
+                gauges["p50"], gauges["p99"] = (self.median * noise, 1.0), gauges["p50"]
             gauges[MEAN_LATENCY] = self.latency * requests, requests
         routes = {
             name: route._block(table, seconds, route.failed[0], noise)

@@ -6,6 +6,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from kvtop.analysis.requests.stages import Phase
 from kvtop.cli.gate_status import GateStatus
@@ -18,7 +19,7 @@ from kvtop.commands.diff.model import RouteBlock, RouteCost, RouteRun, Selection
 from kvtop.commands.diff.text import comparison_blocks
 from kvtop.model.events import ThreadState
 from kvtop.report.text import write_text
-from tests.commands.diff.runs import Service, compared, judgments
+from tests.commands.diff.runs import Service, compared, judgments, serving
 from tests.factories.shop import REQUESTS_PER_SECOND, Shop
 
 RECORDINGS = Path(__file__).parents[3] / "corpus" / "recordings"
@@ -217,3 +218,13 @@ def test_a_nested_function_has_one_name_in_the_table_and_in_a_condition() -> Non
 
     assert comparison.status is GateStatus.FAIL
     assert "<locals>" not in write_text(comparison_blocks(comparison, 10, False), 100)
+
+
+def test_a_little_cpu_time_is_not_the_cause_of_a_long_wait_beside_a_fast_route() -> None:
+    def gateway(rate: float, latency: float, cpu: float) -> Service:
+        routes = serving(quote=Service(rate, latency), about=Service(90, 0.011))
+        return replace(routes, median=0.02, cpu={"parse": cpu, "render": 0.0003})
+
+    conclusion = compared(gateway(88, 0.18, 0.0005), gateway(670, 0.024, 0.0001)).conclusion
+
+    assert conclusion.judgment is Judgment.BETTER and conclusion.culprit is None

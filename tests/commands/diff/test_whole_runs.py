@@ -85,6 +85,7 @@ class Command:
     title: str = "python3 app.py"
     traced_cpu: float = 0.0
     """The CPU time according to the kernel, if the samples of ``cpu`` overstate it."""
+    event: str = "cpu-clock"
 
     def write(self, path: Path) -> str:
         table, times = StackTable(), (STARTED + PERIOD * step for step in count(1))
@@ -105,7 +106,7 @@ class Command:
                     add(runtime, time, tid, WALL_CLOCK, stack)
                     if is_running:
                         add(runtime, time, tid, ON_CPU, stack)
-                        add(perf, time, tid, "cpu-clock", interpreter)
+                        add(perf, time, tid, self.event, interpreter)
                     if tid == WORKER:
                         add(runtime, time, PID, WALL_CLOCK, self._stack(table, JOIN))
         cpu_seconds = sum(self.cpu.values()) + sum(self.worker.values())
@@ -636,3 +637,34 @@ def test_waiting_adds_nothing_to_the_number_of_samples(diff: Diff) -> None:
     _, output = diff(GOOD, dataclasses.replace(GOOD, waits={"retry;std.sleep": 1.5}))
 
     assert "(2.1 s, 60 samples)" in output
+
+
+def test_page_faults_are_not_compared_with_time(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    timed = Command({"parse": 1.0}).write(tmp_path / "timed.kvtop")
+    faulting = Command({"parse": 3.0}, event="page-faults").write(tmp_path / "faulting.kvtop")
+
+    assert main(["diff", timed, faulting, "--fail-on", "total:parse>10%"]) == 2
+    assert "a profile of CPU time with a profile of page-faults" in capsys.readouterr().err
+
+
+def test_page_faults_are_not_shown_as_the_time_of_functions(diff: Diff) -> None:
+    before, after = (Command({"fill": cpu}, event="page-faults") for cpu in (1.0, 3.0))
+
+    _, text = diff(before, after)
+
+    assert text.startswith("Worse: run time 3 s instead of 1 s") and "fill" not in text
+    assert "add --event page-faults" in text
+
+
+def test_a_gate_does_not_pass_within_the_noise_of_a_start(diff: Diff) -> None:
+    before, after = Command({"main": 0.01}, off_cpu=0.03), Command({"main": 0.03})
+
+    assert diff(before, after, "--fail-on", "time>10%")[0] == 2
+
+
+def test_a_file_may_have_a_comma_in_its_name(tmp_path: Path) -> None:
+    paths = [Command({"parse": 1.0}).write(tmp_path / name) for name in ("a.kvtop", "b,1.kvtop")]
+
+    assert main(["diff", *paths]) == 0
