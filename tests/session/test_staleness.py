@@ -133,7 +133,7 @@ def helper_of(session: LiveSession, words: str) -> int:
 @needs_perf
 @pytest.mark.parametrize(
     ("helper", "collector"),
-    [("perf record", "perf_record"), ("perf script", "perf_record"), (".sampler", "runtimes")],
+    [("perf record", "perf_record"), (" script -i", "perf_record"), (".sampler", "runtimes")],
 )
 async def test_a_stopped_helper_is_stale_until_it_continues(helper: str, collector: str) -> None:
     with processes(BUSY) as (busy,):
