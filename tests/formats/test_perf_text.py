@@ -84,11 +84,12 @@ def test_the_chunk_size_does_not_matter(head: str, size: int, preamble: bool) ->
 
 
 @example(b"\x0b")
+@example(b"\t0")  # This is the line of a caller that has only an address.
 @given(st.binary(max_size=400))
 def test_any_bytes_are_read_without_an_error(data: bytes) -> None:
     read(data)
     rows, _, _ = read(HEADS["default"] + FRAMES + data + b"\n\n" + HEADS["default"] + FRAMES)
-    assert rows[0][4] == ["main", "leaf"]
+    assert rows[0][4][-2:] == rows[-1][4] == ["main", "leaf"]
 
 
 RECORDS = b"""\
