@@ -17,7 +17,7 @@ umask 022
 export LC_ALL=C
 
 OLDEST_GLIBC=2.28
-PYTHON_VERSION=$(cat .python-version)
+PYTHON_VERSION=$(<.python-version)
 # Later builds need libzstd. objdump runs as a user who may be unable to reach our libraries.
 BINUTILS_VERSION=2.43
 
