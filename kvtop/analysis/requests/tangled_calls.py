@@ -47,6 +47,7 @@ class TangledCalls:
         """The IDs of the calls during which the loop ran other tasks, and was never idle. So many
         responses are then ready at once that their order cannot tell routes apart."""
         self._queued: dict[int, ObservedExchange] = {}
+        """The calls that were sent after an answer, with no idle time in between, by ID."""
         self._queued_before: dict[int, tuple[ObservedExchange, ...]] = {}
         """For each request, the queued calls whose responses were read between the loop's last idle
         time and the answer, oldest first."""

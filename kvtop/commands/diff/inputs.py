@@ -145,8 +145,12 @@ def _require_one_event(runs: Sequence[Run]) -> None:
     events = {run.event.partition(":")[0] for run in runs if run.event and run.unit == SAMPLES_UNIT}
     kinds = {"CPU time" if measures_cpu_time(event) else event for event in events}
     if len(kinds) > 1:
-        first, second, *_ = map(safe_text, sorted(kinds))
-        raise UsageError(f"cannot compare a profile of {first} with a profile of {second}.")
+        raise _incomparable(map(safe_text, kinds))
+
+
+def _incomparable(quantities: Iterable[str]) -> UsageError:
+    first, second, *_ = sorted(quantities)
+    return UsageError(f"cannot compare a profile of {first} with a profile of {second}.")
 
 
 def _detailed_stack(table: StackTable, stack: int, attributed: int) -> int:
@@ -232,8 +236,7 @@ def _convert_to_common_unit(runs: Sequence[Run], needs_time: bool) -> None:
         units = {run.unit for run in runs if run.samples}
     common = common_unit(units)
     if common is None:
-        first, second, *_ = sorted(units)
-        raise UsageError(f"cannot compare a profile of {first} with a profile of {second}.")
+        raise _incomparable(units)
     unit, factors = common
     for run in runs:
         run.scale(factors.get(run.unit, 1), unit)
