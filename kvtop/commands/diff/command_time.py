@@ -55,7 +55,12 @@ def command_timing(state: RunState, native_stacks_only: bool) -> Timing | None:
     if command is None or family is None:
         return None
     cpu_seconds = command_cpu_time(state, command).seconds
-    by_origin, cpu_samples = _cpu_by_origin(state, cpu_seconds, native_stacks_only)
+    other_event = shown_event_other_than_time(state.perf)
+    by_origin: dict[Origin, _Seconds] = {}
+    cpu_samples, extension_seconds = 0, {}
+    if not other_event:
+        by_origin, cpu_samples = _cpu_by_origin(state, cpu_seconds, native_stacks_only)
+        extension_seconds = {} if native_stacks_only else _extension_seconds(state, cpu_seconds)
     by_origin = _limited_to(_measured_cpu_seconds(state, family, cpu_seconds), by_origin)
     tools = set() if native_stacks_only else _system_tools(state, family, by_origin)
     family.leave_out(tools)
@@ -85,7 +90,8 @@ def command_timing(state: RunState, native_stacks_only: bool) -> Timing | None:
         sample_count=profile_of(state, ALL_SAMPLES, Measure.NATIVE).total or cpu_samples,
         cpu_seconds=cpu_seconds,
         run_queue_seconds=total_seconds(one for one in path if one.state is ThreadState.RUNNABLE),
-        extension_seconds={} if native_stacks_only else _extension_seconds(state, cpu_seconds),
+        extension_seconds=extension_seconds,
+        other_event=other_event,
     )
 
 
@@ -118,8 +124,6 @@ def _cpu_by_origin(
     state: RunState, cpu_seconds: float, native_stacks_only: bool
 ) -> tuple[dict[Origin, _Seconds], int]:
     """Return the CPU seconds of each thread's stacks, and the number of samples behind them."""
-    if shown_event_other_than_time(state.perf):
-        return {}, 0
     measure = Measure.NATIVE if native_stacks_only and len(state.perf) else Measure.CPU
     profile = profile_of(state, ALL_SAMPLES, measure, "period")
     from_perf = total_weight(profile.samples_by_thread) * (1 - profile.runtime.share)
@@ -152,8 +156,6 @@ def _extension_seconds(state: RunState, cpu_seconds: float) -> dict[str, float]:
 
     File names are ignored, because they change between versions.
     """
-    if shown_event_other_than_time(state.perf):
-        return {}
     native = profile_of(state, ALL_SAMPLES, Measure.NATIVE, "period")
     weights = extension_weights(state.table, native.counts)
     factor = _seconds_per_event(state, cpu_seconds)

@@ -60,7 +60,6 @@ from kvtop.model.profile.hotspots import busiest_lines
 from kvtop.model.profile.matching import match_stacks, move_stacks
 from kvtop.model.profile.model import Profile
 from kvtop.model.profile.ring import SampleRing
-from kvtop.model.profile.scope import is_clock_event, shown_event_other_than_time
 from kvtop.model.profile.stacks import StackTable, remap_counts
 from kvtop.model.profile.units import SAMPLES_UNIT, common_unit
 from kvtop.model.state.leadership import describe_election
@@ -222,7 +221,7 @@ def _by_matched_function(
 
 def _has_mixed_rates(side: Sequence[Run]) -> bool:
     """Return whether the runs differ in sampling period, so that their counts cannot be added."""
-    periods = [run.period for run in side if run.period and is_clock_event(run.event)]
+    periods = [run.period_ns for run in side if run.period_ns]
     return max(periods, default=0.0) > _MAX_PERIOD_SPREAD * min(periods, default=0.0)
 
 
@@ -231,8 +230,8 @@ def _convert_to_common_unit(runs: Sequence[Run], needs_time: bool) -> None:
     if needs_time or common_unit(units) is None:
         # Samples of a clock event can still be compared with a profile that measures time.
         for run in runs:
-            if run.unit == SAMPLES_UNIT and run.period and is_clock_event(run.event):
-                run.scale(run.period, "ns")
+            if run.unit == SAMPLES_UNIT and run.period_ns:
+                run.scale(run.period_ns, "ns")
         units = {run.unit for run in runs if run.samples}
     common = common_unit(units)
     if common is None:
@@ -321,7 +320,7 @@ def _load_run(path: str, table: StackTable, selection: Selection) -> Run:
         run.warnings = [finding for finding in findings if finding.severity >= Severity.WARNING]
         if not (selection.is_partial or selection.everything):
             run.findings = findings
-    if timing and run.is_recording and state and (event := shown_event_other_than_time(state.perf)):
+    if timing and (event := timing.other_event):
         run.notes = [*run.notes, f"its samples are not of time; for those, add --event {event}"]
     run.timing = timing
     return _moved(run, profile.table, table)

@@ -20,6 +20,7 @@ from kvtop.diagnosis.model import Finding
 from kvtop.model.events import TASK_CLOCK, Outcomes, ThreadState
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.model import Profile
+from kvtop.model.profile.scope import is_clock_event
 from kvtop.model.profile.stacks import StackTable, merge_counts, remap_counts
 from kvtop.model.profile.units import SAMPLES_UNIT
 from kvtop.model.state.source_code import SourceIndex
@@ -178,6 +179,8 @@ class Timing(Struct):
     """Whether the elapsed time is unknown, so that CPU time takes its place."""
     extension_seconds: Mapping[str, float] = field(default_factory=dict)
     """The CPU seconds of extension modules' native functions, by function name."""
+    other_event: str = ""
+    """The sampled event if it is not time, such as page-faults. No stack then has CPU time."""
 
 
 class RouteCost(Struct, frozen=True):
@@ -305,6 +308,11 @@ class Run(Struct):
     def samples(self) -> int:
         """The total weight of all stacks."""
         return self.whole.samples
+
+    @property
+    def period_ns(self) -> float:
+        """The mean CPU time per sample, or 0 if it is unknown or the event is not a clock."""
+        return self.period if is_clock_event(self.event) else 0.0
 
     @property
     def stacks(self) -> set[int]:
