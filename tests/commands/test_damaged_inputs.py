@@ -11,6 +11,7 @@ from kvtop.cli.main import main
 from tests.corpus.selection import RUNS
 
 WHOLE = RUNS["shell"]
+SLOW, FAST = (WHOLE.with_name(f"{name}.kvtop") for name in ("jsonschema", "jsonschema.baseline"))
 
 
 @pytest.fixture(autouse=True)
@@ -21,7 +22,7 @@ def in_empty_directory(tmp_path, monkeypatch):
 def test_a_gate_needs_the_whole_recording_of_a_command(capsys):
     Path("cut.kvtop").write_bytes(WHOLE.read_bytes()[:-20])
 
-    assert main(["diff", str(WHOLE), str(WHOLE), "--fail-on", "time>10%"]) == 0
+    assert main(["diff", str(SLOW), str(FAST), "--fail-on", "time>10%"]) == 0
     assert main(["diff", str(WHOLE), "cut.kvtop"]) == 0
     assert main(["diff", str(WHOLE), "cut.kvtop", "--fail-on", "time>10%"]) == 2
     assert "cut.kvtop is incomplete" in capsys.readouterr().err

@@ -18,7 +18,7 @@ from kvtop.commands.diff.fail_on import ConditionError, parse_condition
 from kvtop.commands.diff.flamegraph import differential_flamegraph
 from kvtop.commands.diff.functions import Basis
 from kvtop.commands.diff.headline import headline
-from kvtop.commands.diff.inputs import open_pair, require_whole_runs
+from kvtop.commands.diff.inputs import open_pair, require_fit_for_gate
 from kvtop.commands.diff.json_output import write_json
 from kvtop.commands.diff.model import Selection
 from kvtop.commands.diff.text import comparison_blocks, verdict_text
@@ -168,7 +168,7 @@ def run(arguments: argparse.Namespace) -> int:
     )
     pair = open_pair(before, after, selection)
     if conditions:
-        require_whole_runs(pair)
+        require_fit_for_gate(pair)
     comparison = compare(pair, conditions, arguments.confidence, arguments.by)
 
     for path, output_format in formats_by_path.items():

@@ -10,7 +10,7 @@ import os
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import closing
 from functools import partial
-from itertools import pairwise
+from itertools import combinations, pairwise
 from math import inf
 from pathlib import Path
 
@@ -84,6 +84,9 @@ def open_pair(
     )
     runs = _load_runs(paths, table, selection)
     before, after = runs[: len(before_paths)], runs[len(before_paths) :]
+    if max(len(before), len(after)) > 1:
+        for group in before, after, _recordings(runs):
+            _require_distinct(group)
     _require_one_event(runs)
     match_ports(runs)
     per_run = _is_per_run(runs, selection)
@@ -118,10 +121,11 @@ def open_pair(
     return replace(pair, detailed=replace(pair, before=detailed_sides[0], after=detailed_sides[1]))
 
 
-def require_whole_runs(pair: Pair) -> None:
-    """Raise UsageError if commands are compared, and one of them has lost part of its samples."""
+def require_fit_for_gate(pair: Pair) -> None:
+    """Raise UsageError if a command's recording is incomplete, or both sides have the same one."""
     if pair.has_incomplete_command:
         raise UsageError(f"cannot evaluate --fail-on: {pair.incompleteness}; record it again.")
+    _require_distinct(_recordings(pair.runs))
 
 
 def share_no_code(table: StackTable, before: Sequence[Run], after: Sequence[Run]) -> bool:
@@ -137,6 +141,29 @@ def share_no_code(table: StackTable, before: Sequence[Run], after: Sequence[Run]
         names.append({each.symbol for each in own if code_origin(each) is CodeOrigin.APPLICATION})
     is_mostly_new = len(names[0] & names[1]) < min(map(len, names)) / 2
     return is_mostly_new and files[0].isdisjoint(files[1])
+
+
+def _recordings(runs: Sequence[Run]) -> list[Run]:
+    """Return the runs that must differ across the sides. Plain profiles can be equal by chance."""
+    return [run for run in runs if run.is_recording]
+
+
+def _require_distinct(runs: Sequence[Run]) -> None:
+    """Raise UsageError if two inputs hold the same run, which would hide the noise between runs.
+
+    The measurements are compared instead of the bytes, because a copy may be compressed or piped.
+    """
+    for first, second in combinations(runs, 2):
+        if _measurements(first) == _measurements(second):
+            raise UsageError(
+                f"{safe_text(second.name, 200)} is a copy of {safe_text(first.name, 200)}; "
+                "each run can only count once, so record another one."
+            )
+
+
+def _measurements(run: Run) -> tuple[object, ...]:
+    whole, elapsed = run.whole, run.timing and run.timing.block.seconds
+    return whole.seconds, elapsed, whole.totals, whole.gauges, whole.profile.counts
 
 
 def _require_one_event(runs: Sequence[Run]) -> None:

@@ -19,10 +19,10 @@ from tests.factories.recordings import STARTED, write
 LAST_SECOND = STARTED + 12
 
 
-def recorded(path: Path, change=lambda event: event, every: int | None = 1) -> str:
+def recorded(path: Path, change=lambda event: event, every: int | None = 1, seed: int = 1) -> str:
     """Record 12 s of a server that has requests in ``every`` second, or else of a store."""
     path.unlink(missing_ok=True)
-    SyntheticRun(1, seconds=12, seconds_between_requests=every).write(path)
+    SyntheticRun(seed, seconds=12, seconds_between_requests=every).write(path)
     recording = Recording.open(path)
     events = [change(event) for event in recording.events()]
     path.unlink()
@@ -42,7 +42,7 @@ def with_routes(at: float | None = None, **fields):
 def diff(tmp_path, capsys):
     def run(change, *options: str, every: int | None = 1, old=lambda event: event):
         before = recorded(tmp_path / "old.kvtop", old, every)
-        after = recorded(tmp_path / "new.kvtop", change, every)
+        after = recorded(tmp_path / "new.kvtop", change, every, seed=2)
         code = main(["diff", before, after, *options])
         return code, "".join(capsys.readouterr())
 

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.live
 @pytest.fixture(scope="module")
 def paths(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
     directory = tmp_path_factory.mktemp("runs")
-    shops = [Shop(queries, seconds=3) for queries in (1, 1, 15, 15)]
+    shops = [Shop(queries, seconds=seconds) for queries in (1, 15) for seconds in (3, 4)]
     return [shop.write(directory / f"{number}.kvtop") for number, shop in enumerate(shops)]
 
 

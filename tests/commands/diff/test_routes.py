@@ -166,7 +166,7 @@ def test_a_note_names_a_route_whose_time_is_not_attributed(tmp_path: Path) -> No
 
 def test_several_runs_per_side_are_compared_as_runs(tmp_path: Path) -> None:
     before, after = (
-        [replace(shop, seconds=3).write(tmp_path / f"{shop.queries}{run}.kvtop") for run in "ab"]
+        [replace(shop, seconds=n).write(tmp_path / f"{shop.queries}-{n}.kvtop") for n in (3, 4)]
         for shop in (HEALTHY, N_PLUS_ONE)
     )
 

@@ -157,11 +157,16 @@ Diff = Callable[..., tuple[int, str]]
 @pytest.fixture
 def diff(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Diff:
     """Compare commands, or lists of them. Returns the exit code and the output."""
-    paths = (tmp_path / f"{number}.kvtop" for number in count())
+    numbers = count()
+
+    def record(command: Command) -> str:
+        number = next(numbers)  # No two real runs take exactly the same time.
+        distinct = dataclasses.replace(command, off_cpu=command.off_cpu + 1e-9 * number)
+        return distinct.write(tmp_path / f"{number}.kvtop")
 
     def files(side: Command | list[Command]) -> str:
         runs = side if isinstance(side, list) else [side]
-        return ",".join(run.write(next(paths)) for run in runs)
+        return ",".join(map(record, runs))
 
     def run_diff(
         before: Command | list[Command], after: Command | list[Command], *options: str
