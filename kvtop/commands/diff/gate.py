@@ -88,6 +88,11 @@ class Gate(Struct, frozen=True):
             raise UsageError(f"{undecided[0]}.")
         if verdicts and all(verdict.status is GateStatus.PASS for verdict in verdicts):
             self._reject_new_failure(conditions)
+            if self.pair.has_other_service:
+                raise UsageError(
+                    "cannot evaluate --fail-on: the runs seem to be of different programs; "
+                    "pass two versions of one program."
+                )
         return verdicts, undecided
 
     def _reject_new_failure(self, conditions: Sequence[GateCondition]) -> None:

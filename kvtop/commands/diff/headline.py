@@ -80,7 +80,7 @@ def _result_and_cause(comparison: Comparison, cause: str) -> list[str]:
     pair, conclusion = comparison.pair, comparison.conclusion
     settings = optional(" with ", _settings_text(pair) or _concurrency_text(comparison.load))
     result = f"{conclusion.judgment.capitalize()}{settings}"
-    obstacle = "" if cause else _obstacle(pair)
+    obstacle = "" if cause or pair.has_other_service else _obstacle(pair)
     if conclusion.rows:
         # If there is a result, a shortage of samples is left to the notes.
         obstacle = "" if obstacle == pair.sample_shortage else obstacle
@@ -150,7 +150,7 @@ def _caveats(comparison: Comparison) -> Iterator[str]:
     if host := pair.busier_host:
         runs = "runs" if len(pair.sides[host.is_after]) > 1 else "run"
         yield f"the {'new' if host.is_after else 'old'} {runs} had a busier host"
-    elif is_unclear:
+    elif is_unclear and not pair.has_other_service:
         advice = "more runs" if pair.independent else "several runs, as A1,A2,A3 B1,B2,B3"
         yield f"this may be noise, so pass {advice}"
 

@@ -34,6 +34,7 @@ from kvtop.commands.diff.model import (
     Run,
     Selection,
     Timing,
+    are_command_and_service,
     total_counts,
 )
 from kvtop.commands.diff.parallel import count_workers, load_in_workers
@@ -55,7 +56,7 @@ from kvtop.model.profile.code_origin import (
     is_compiled_python,
     is_package_code,
 )
-from kvtop.model.profile.frames import Frame, FrameKind
+from kvtop.model.profile.frames import Frame, FrameKind, short_file_name
 from kvtop.model.profile.hotspots import busiest_lines
 from kvtop.model.profile.matching import match_stacks, move_stacks
 from kvtop.model.profile.model import Profile
@@ -129,18 +130,29 @@ def require_fit_for_gate(pair: Pair) -> None:
 
 
 def share_no_code(table: StackTable, before: Sequence[Run], after: Sequence[Run]) -> bool:
-    """Return whether both sides ran a program's own functions, but apparently not the same ones.
+    """Return whether the two sides apparently ran different programs.
 
-    They must have no file in common. A few names, such as ``render``, may coincide.
+    They must have no file in common. A few names of functions, such as ``render``, may coincide.
     """
-    files, names = [], []
-    for side in before, after:
-        frames = map(table.frame, _frames(table, total_counts(side)))
-        own = list(filter(is_application, frames))
-        files.append({Path(frame.file or frame.object).name for frame in own})
-        names.append({each.symbol for each in own if code_origin(each) is CodeOrigin.APPLICATION})
-    is_mostly_new = len(names[0] & names[1]) < min(map(len, names)) / 2
-    return is_mostly_new and files[0].isdisjoint(files[1])
+    sides = before, after
+    frames = [list(map(table.frame, _frames(table, total_counts(side)))) for side in sides]
+    own = [list(filter(is_application, side)) for side in frames]
+    files = [{short_file_name(frame.file or frame.object) for frame in side} for side in own]
+    if not all(files):  # A program has no symbols, or no samples.
+        files = [{name for run in side for name in run.process_names} for side in sides]
+    if not (all(files) and files[0].isdisjoint(files[1])):
+        return False
+
+    names = [
+        {frame.symbol for frame in side if code_origin(frame) is CodeOrigin.APPLICATION}
+        for side in own
+    ]
+    if not all(names):  # A script without functions is known by the packages that it calls.
+        for symbols, side in zip(names, frames, strict=True):
+            symbols.update(frame.symbol for frame in side if is_package_code(frame))
+    if not all(names):  # Another file name alone may be another version of the same command.
+        return are_command_and_service(before, after)
+    return len(names[0] & names[1]) < min(map(len, names)) / 2
 
 
 def _recordings(runs: Sequence[Run]) -> list[Run]:
@@ -335,6 +347,9 @@ def _load_run(path: str, table: StackTable, selection: Selection) -> Run:
     meta = profile.meta
     run.unit, run.event, run.period = meta.unit, meta.event, profile.period
     run.host, run.kernel = meta.host, meta.kernel
+    if state is not None:
+        labels = (target.label for target in state.all_targets.values())
+        run.process_names = frozenset(label.partition("(")[0] for label in labels)
     if state is not None and state.command_exit is not None:
         run.command = state.info.title
         run.exit_status = state.command_exit.exit_status

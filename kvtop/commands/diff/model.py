@@ -256,6 +256,8 @@ class Run(Struct):
     """The recording's title, which is the start of the command line. Empty unless the run is of a
     command that has exited.
     """
+    process_names: frozenset[str] = frozenset()
+    """The names of a recording's processes, without their PIDs."""
     exit_status: int | None = None
     """The command's exit status, as a shell reports it."""
     notes: list[str] = field(default_factory=list)
@@ -370,6 +372,12 @@ def total_counts(runs: Sequence[Run]) -> dict[int, int]:
     return merge_counts(run.whole.profile.counts for run in runs)
 
 
+def are_command_and_service(before: Sequence[Run], after: Sequence[Run]) -> bool:
+    """Return whether one side recorded a command until it exited, and the other a service."""
+    kinds = [{run.exit_status is None for run in side} for side in (before, after)]
+    return all(run.is_recording for run in (*before, *after)) and kinds[0].isdisjoint(kinds[1])
+
+
 class Pair(Struct, frozen=True):
     """The two sides of a comparison: the "before" runs and the "after" runs."""
 
@@ -437,8 +445,10 @@ class Pair(Struct, frozen=True):
 
     @property
     def has_other_service(self) -> bool:
-        """Whether the sides are servers with neither code nor routes in common."""
-        return self.shares_no_code and self.counts_requests and not self.common_routes
+        """Whether a side is a service that has neither code nor routes in common with the other."""
+        has_server = any(run.counts_requests for run in self.runs)
+        has_service = has_server or are_command_and_service(*self.sides)
+        return has_service and self.shares_no_code and not self.common_routes
 
     @property
     def incompleteness(self) -> str:
