@@ -13,6 +13,7 @@ import pytest
 
 from corpus.case import RECORDINGS
 from kvtop.cli.main import main
+from kvtop.model.events import ThreadState
 from kvtop.report.schemas import DIFF
 from tests.factories.compared import SyntheticRun, slower
 from tests.schemas import parse_valid
@@ -558,3 +559,27 @@ def test_the_flamegraph_colors_what_the_table_calls_significant(
 
     assert function["self"]["significant"] is is_significant
     assert ("55.00%, may be noise" not in capsys.readouterr().out) is is_significant
+
+
+def headline_if_slower(name: str, directory: Path, capsys: pytest.CaptureFixture[str]) -> str:
+    """Compare two files of folded stacks, in which ``serve`` calls a frame that gets slower."""
+    paths = directory / "a.folded", directory / "b.folded"
+    for path, samples in zip(paths, (1000, 3000), strict=True):
+        path.write_text(f"main;serve;{name} {samples}\nmain;parse 1000\n")
+    return str(diff_as_json(capsys, *map(str, paths))[1]["headline"])
+
+
+@pytest.mark.parametrize("name", ["[Worker run]", "[Symbol.iterator]", "[compaction]", "[db] scan"])
+def test_a_function_in_brackets_is_named(
+    name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert headline_if_slower(name, tmp_path, capsys) == f"{name} uses 75% of CPU time, was 50%"
+
+
+@pytest.mark.parametrize(
+    "name", ["[unknown]", "[libz.so.1]", "[python3.14]", "[node]", *(f"[{s}]" for s in ThreadState)]
+)
+def test_the_time_of_a_placeholder_is_its_callers(
+    name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert headline_if_slower(name, tmp_path, capsys) == "serve uses 75% of CPU time, was 50%"
