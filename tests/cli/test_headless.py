@@ -264,6 +264,20 @@ def test_a_collectors_problem_is_printed_with_its_fix() -> None:
     assert "requests: No root; use sudo." in report_text(session(state=state))
 
 
+def test_every_trace_that_fails_for_one_reason_is_named() -> None:
+    state = filled()
+    for view in "locks", "block_io":
+        state.apply(CollectorStatus(1061.0, view, Health.UNAVAILABLE, "No root.", "use sudo"))
+    assert "locks, disk: No root; use sudo." in report_text(session(state=state))
+
+
+def test_a_trace_that_fails_with_perf_is_named() -> None:
+    state = filled()
+    for name in "perf_record", "block_io":
+        state.apply(CollectorStatus(1061.0, name, Health.UNAVAILABLE, "No perf."))
+    assert "perf_record: No perf.\ndisk: see above." in report_text(session(state=state))
+
+
 def test_hostile_names_are_harmless_in_tables() -> None:
     text = report_text(session("--full", state=hostile_state()))
     assert "evil" in text
