@@ -13,7 +13,6 @@ from __future__ import annotations
 import asyncio
 import os
 import re
-import signal
 import subprocess
 import sys
 import time
@@ -52,7 +51,8 @@ from kvtop.util.process import signal_name
 from kvtop.util.resources import raise_if_shortage
 from kvtop.util.sanitize import DEFAULT_LIMIT, safe_text
 
-_GRACE_SECONDS = 3.0
+_EXIT_REPORT_SECONDS = 3.0
+"""How long to wait for the reaper to report the exit of a terminated program."""
 _STDERR = 2
 _MAX_LINES_PER_READ = 50
 _BLOCK_BYTES = 512
@@ -406,7 +406,10 @@ class Command:
             if self.pid and not (has_exited and self._foreground):
                 await self._terminate()
             asyncio.get_running_loop().remove_reader(self._reports)
-            self._process.kill()
+            if self.pid:
+                self.reaper.release()
+            else:
+                self._process.kill()
             self._process.wait()
             self._process = None
         await self._output_guard.aclose()
@@ -422,14 +425,9 @@ class Command:
         self._writer = self._output = -1
 
     async def _terminate(self) -> None:
-        self.reaper.send(signal.SIGTERM)
-        self.reaper.send(signal.SIGCONT)  # A stopped process would not act on SIGTERM.
-        # Poll, because descendants can outlive the program, and nothing signals their end.
-        for number in 0, signal.SIGKILL:
-            deadline = time.monotonic() + _GRACE_SECONDS
-            while self.reaper.send(number) and time.monotonic() < deadline:  # noqa: ASYNC110
-                await asyncio.sleep(0.02)
-        await set_within(self.ended, _GRACE_SECONDS)
+        for seconds in self.reaper.terminate():
+            await asyncio.sleep(seconds)
+        await set_within(self.ended, _EXIT_REPORT_SECONDS)
 
 
 def _inherited_descriptors() -> list[int]:

@@ -1,11 +1,14 @@
 """Keeps hold of all descendants of a command, including the daemons that detach themselves.
 
-    kvtop ── reaper ──┬─ command ── its children
-                      └─ a daemon whose parent has exited
+    kvtop ── keeper ── reaper ──┬─ command ── its children
+                                └─ a daemon whose parent has exited
 
 The reaper is a child subreaper (prctl(2)), so it adopts the command's orphans. That keeps them in
-one tree, and their resource usage in one total. If kvtop dies, the reaper kills that tree. kvtop
-could not do that after SIGKILL, and as a subreaper, the command would get unexpected children.
+one tree, and their resource usage in one total. As a subreaper, the command itself would get
+unexpected children, and kvtop could not tell the orphans from its own helpers.
+
+The keeper is a subreaper too. It kills the tree if kvtop or the reaper dies, and the reaper kills
+the tree if the keeper dies. So the tree does not survive a SIGKILL of any one of the three.
 
 A command's launcher imports this module under ``python -I -S``, so it must stay quick to import.
 """
@@ -16,17 +19,22 @@ import os
 import resource
 import signal
 import time
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import NamedTuple, NoReturn
+from typing import NamedTuple
 
 from kvtop.linux import stat_file
 from kvtop.linux.procfs import descendants, proc_bytes, process_exists
 from kvtop.util.process import adopt_orphans, die_with_parent
 
-_NAME = b"reaper"
-"""The reaper's name and command line. They do not mention kvtop or the command, so that it outlives
-``pkill -9 -f kvtop``."""
 STOP_SIGNALS = signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT
+_RELEASE = signal.SIGUSR1
+"""The signal with which kvtop tells the keeper to exit, and to leave the descendants running."""
+_GRACE_SECONDS = 3.0
+"""How long processes have to exit after SIGTERM, and again after SIGKILL."""
+_POLL_SECONDS = 0.02
+_PEEK = os.WEXITED | os.WNOHANG | os.WNOWAIT
+"""The options of waitid(2) that look for an exited child, without blocking or reaping."""
 _MAX_MESSAGE_BYTES = 4096
 _TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 
@@ -99,65 +107,129 @@ class Ending(NamedTuple):
 class Reaper:
     """kvtop's end of a child process that has called `fork_from_reaper`."""
 
-    def __init__(self, pid: int, reports: int) -> None:
+    def __init__(self, keeper_pid: int, reports: int) -> None:
         """Take the read end of the reaper's pipe, and wait until the command's process exists.
 
         Raises ChildProcessError if the reaper has failed.
         """
-        self.pid = pid
+        self.keeper_pid = keeper_pid
+        """The child process, which the caller must wait for after `release`."""
         self.reports = reports
         """A descriptor that is readable once `wait` would not block."""
-        if not (message := os.read(reports, len(_pid_message(0)))):
+        if not (message := os.read(reports, len(_pid_message(0, 0)))):
             raise ChildProcessError(0, "its process was killed before it began")
-        self.command_pid = int(message)
+        self.pid, self.command_pid = map(int, message.split())
 
     def wait(self) -> Ending:
         """Block until the command has exited. Call this only once."""
         numbers, _, usage = os.read(self.reports, _MAX_MESSAGE_BYTES).partition(b";")
-        if not usage:  # The reaper was killed, and the command with it.
+        if not usage:  # The reaper or the keeper was killed, and the command with it.
             return Ending(signal.SIGKILL, Usage(time.monotonic()), may_miss_children=True)
         status, has_survivors, may_miss_children = map(int, numbers.split())
         return Ending(status, Usage.decode(usage), bool(has_survivors), bool(may_miss_children))
 
     def send(self, number: int) -> bool:
         """Signal the command and all its descendants, and return whether any was still running."""
-        return _signal_descendants(self.pid, number)
+        return _signal_descendants(self.keeper_pid, number, spared_pid=self.pid)
+
+    def terminate(self) -> Iterator[float]:
+        """End the command and all its descendants: with SIGTERM, and if necessary with SIGKILL.
+
+        Nothing signals the end of a descendant, so this polls. It yields the seconds that the
+        caller must wait before each further step.
+        """
+        self.send(signal.SIGTERM)
+        self.send(signal.SIGCONT)  # A stopped process would not act on SIGTERM.
+        for number in 0, signal.SIGKILL:
+            deadline = time.monotonic() + _GRACE_SECONDS
+            while self.send(number) and time.monotonic() < deadline:
+                yield _POLL_SECONDS
+
+    def release(self) -> None:
+        """End the keeper, the reaper and the command, but let the command's descendants go on."""
+        os.kill(self.keeper_pid, _RELEASE)
+        os.kill(self.keeper_pid, signal.SIGCONT)
 
 
 def fork_from_reaper(kvtop_pid: int, reports: int) -> None:
-    """Turn this process into a reaper, and return in a child that is to execute the command.
+    """Turn this process into a keeper, and return in a grandchild that is to execute the command.
 
-    ``reports`` is the write end of the pipe for `Reaper`. To let the descendants go, kill the
-    reaper. That kills the command too, if it is still running.
+    ``reports`` is the write end of the pipe for `Reaper`.
     """
-    adopt_orphans()
-    reaper_pid = os.getpid()
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-    if command_pid := os.fork():
-        try:
-            _reap(kvtop_pid, command_pid, reports)
-        finally:
-            os._exit(0)
+    keeper_pid = _fork_below(lambda child: _keep(kvtop_pid, child, reports))
+    reaper_pid = _fork_below(lambda child: _reap(kvtop_pid, keeper_pid, child, reports))
     os.close(reports)
     die_with_parent(reaper_pid)
     signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
-def _pid_message(pid: int) -> bytes:
-    return b"%10d" % pid
+def _fork_below(supervise: Callable[[int], None]) -> int:
+    """Fork, and return the parent's PID in the child.
+
+    The parent becomes a subreaper, calls ``supervise`` with the child's PID, and exits.
+    """
+    adopt_orphans()
+    parent_pid = os.getpid()
+    if child_pid := os.fork():
+        try:
+            supervise(child_pid)
+        finally:
+            os._exit(0)
+    return parent_pid
 
 
-def _reap(kvtop_pid: int, command_pid: int, reports: int) -> NoReturn:
+def _pid_message(reaper_pid: int, command_pid: int) -> bytes:
+    return b"%10d %10d" % (reaper_pid, command_pid)
+
+
+def _detach(name: bytes, parent_pid: int, reports: int) -> None:
+    """Leave kvtop's session and descriptors, and ask for SIGCHLD at the parent's death.
+
+    ``name`` must not mention kvtop or the command, so that the process outlives
+    ``pkill -9 -f kvtop``.
+    """
     os.setsid()  # Signals for the terminal's job or for kvtop's process group must not end it.
     os.closerange(0, reports)  # Whoever reads the command's output waits for all its writers.
     os.closerange(reports + 1, os.sysconf("SC_OPEN_MAX"))
     with suppress(OSError):
-        _rename()
-    die_with_parent(kvtop_pid, signal.SIGCHLD)
+        _rename(name)
+    die_with_parent(parent_pid, signal.SIGCHLD)
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGCHLD])
-    os.write(reports, _pid_message(command_pid))
-    may_miss_children = False
+
+
+def _keep(kvtop_pid: int, reaper_pid: int, reports: int) -> None:
+    _detach(b"keeper", kvtop_pid, reports)
+    has_killed = False
     while os.getppid() == kvtop_pid:
+        # The reaper stays a zombie until the release, because kvtop still uses its PID.
+        if not has_killed and os.waitid(os.P_PID, reaper_pid, _PEEK):
+            _kill_tree(kvtop_pid, reports)
+            has_killed = True
+        received = signal.sigwaitinfo([signal.SIGCHLD, _RELEASE])
+        if (received.si_signo, received.si_pid) == (_RELEASE, kvtop_pid):
+            os.kill(reaper_pid, signal.SIGKILL)
+            os.waitpid(reaper_pid, 0)
+            return
+    _kill_tree(kvtop_pid, reports)
+
+
+def _kill_tree(kvtop_pid: int, reports: int) -> None:
+    """Kill all descendants of this process, and then tell kvtop that the command has ended."""
+    # A process that forks before it is killed leaves an orphan for the next round.
+    while _signal_descendants(os.getpid(), signal.SIGKILL):
+        time.sleep(_POLL_SECONDS)
+    with suppress(OSError):  # kvtop has died.
+        os.close(reports)
+        os.kill(kvtop_pid, signal.SIGCHLD)
+
+
+def _reap(kvtop_pid: int, keeper_pid: int, command_pid: int, reports: int) -> None:
+    _detach(b"reaper", keeper_pid, reports)
+    with suppress(OSError):  # kvtop has just died.
+        os.write(reports, _pid_message(os.getpid(), command_pid))
+    may_miss_children = False
+    while os.getppid() == keeper_pid:
         if (pid := _exited_child()) is None:
             signal.sigwait([signal.SIGCHLD])
             continue
@@ -170,16 +242,13 @@ def _reap(kvtop_pid: int, command_pid: int, reports: int) -> NoReturn:
             with suppress(OSError):  # kvtop has just died.
                 os.write(reports, _ending_message(status, exited_at, may_miss_children))
                 os.kill(kvtop_pid, signal.SIGCHLD)
-    # A process that forks before it is killed leaves an orphan for the next round.
-    while _signal_descendants(os.getpid(), signal.SIGKILL):
-        time.sleep(0.05)
-    os._exit(0)
+    _kill_tree(kvtop_pid, reports)
 
 
-def _rename() -> None:
+def _rename(name: bytes) -> None:
     start, end = map(int, stat_file.fields(proc_bytes("self/stat"))[stat_file.ARGUMENT_AREA])
-    command_line = _NAME.ljust(end - start, b"\0")[: end - start]
-    for file, position, text in ("comm", 0, _NAME), ("mem", start, command_line):
+    command_line = name.ljust(end - start, b"\0")[: end - start]
+    for file, position, text in ("comm", 0, name), ("mem", start, command_line):
         with open(f"/proc/self/{file}", "wb", buffering=0) as target:  # noqa: PTH123
             target.seek(position)
             target.write(text)
@@ -187,14 +256,14 @@ def _rename() -> None:
 
 def _exited_child() -> int | None:
     with suppress(ChildProcessError):
-        if exited := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+        if exited := os.waitid(os.P_ALL, 0, _PEEK):
             return exited.si_pid
     return None
 
 
 def _has_children() -> bool:
     try:
-        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+        os.waitid(os.P_ALL, 0, _PEEK)
     except ChildProcessError:
         return False
     return True
@@ -222,9 +291,10 @@ def _ending_message(status: int, exited_at: float, may_miss_children: bool) -> b
     return b"%d %d %d;%b" % (status, bool(survivors), may_miss_children, usage.encode())
 
 
-def _signal_descendants(reaper_pid: int, number: int) -> bool:
+def _signal_descendants(ancestor_pid: int, number: int, spared_pid: int = 0) -> bool:
     has_signaled = False
-    for pid in filter(process_exists, descendants(reaper_pid)):
+    pids = (pid for pid in descendants(ancestor_pid) if pid != spared_pid)
+    for pid in filter(process_exists, pids):
         with suppress(ProcessLookupError, PermissionError):
             os.kill(pid, number)
             has_signaled = True

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 
 from kvtop.linux.procfs import process_exists
@@ -104,6 +105,27 @@ async def test_a_daemon_ends_with_a_stopped_kvtop(
         running.send_signal(number)
 
         await until(lambda: not process_exists(int(pid_file.read_text())), seconds=30)
+
+
+@pytest.mark.parametrize("command", ["stat", "--once"])
+@pytest.mark.parametrize("name", ["reaper", "keeper"])
+def test_a_daemon_ends_if_a_process_between_kvtop_and_its_command_is_killed(
+    command: str, name: str, pid_file: Path
+) -> None:
+    with processes([*KVTOP, command, "--", *detaching("holds", pid_file)]) as (running,):
+        read_line(running)
+        children = psutil.Process(running.pid).children(recursive=True)
+        next(child for child in children if child.name() == name).kill()
+
+        assert running.wait(60) == 128 + signal.SIGKILL
+        assert not process_exists(int(pid_file.read_text()))
+
+
+@pytest.mark.parametrize("command", ["stat", "--once"])
+def test_a_daemon_outlives_a_command_that_exits_by_itself(command: str, pid_file: Path) -> None:
+    assert kvtop(command, "--", *detaching("stays", pid_file)).returncode == 0
+
+    assert process_exists(int(pid_file.read_text()))
 
 
 @pytest.mark.parametrize("command", ["stat", "--once"])

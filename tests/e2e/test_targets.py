@@ -72,8 +72,8 @@ def test_a_command_does_not_inherit_the_priority_of_kvtop(tmp_path: Path) -> Non
     log = tmp_path / "log"
     code = """if True:
         import os
-        reaper = open(f"/proc/{os.getppid()}/stat").read()
-        for pid in 0, int(reaper.rpartition(")")[2].split()[1]):
+        parent = lambda pid: int(open(f"/proc/{pid}/stat").read().rpartition(")")[2].split()[1])
+        for pid in 0, parent(parent(os.getppid())):  # above the reaper and the keeper
             print(os.getpriority(os.PRIO_PROCESS, pid), os.sched_getscheduler(pid))"""
     command = [*KVTOP, "--once", "--duration", "0.2", "--command-log", str(log)]
     subprocess.run([*command, "--", sys.executable, "-c", code], stdout=subprocess.PIPE, timeout=60)

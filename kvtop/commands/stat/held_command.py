@@ -34,7 +34,7 @@ class HeldCommand:
         gate, self._gate = os.pipe()
         self._messages, messages = os.pipe()
         reports, reporter = os.pipe()
-        if not (reaper_pid := os.fork()):
+        if not (keeper_pid := os.fork()):
             try:
                 fork_from_reaper(parent, reporter)
                 _prepare(stdout_to_stderr)
@@ -43,7 +43,7 @@ class HeldCommand:
                 os._exit(_EXEC_FAILED)
         for descriptor in gate, messages, reporter:
             os.close(descriptor)
-        self.reaper = Reaper(reaper_pid, reports)
+        self.reaper = Reaper(keeper_pid, reports)
         self.pid = self.reaper.command_pid
         self.usage_before = Usage.decode(self._read_message())
         """What the process has used before it runs the command."""
@@ -70,10 +70,6 @@ class HeldCommand:
             self.fatal_signal = max(0, -code)
         return self.ending is not None
 
-    def send(self, number: int) -> bool:
-        """Signal the command and its descendants, and return whether any was still running."""
-        return self.reaper.send(number)
-
     def _read_message(self) -> bytes:
         return os.read(self._messages, _MAX_MESSAGE_BYTES)
 
@@ -82,9 +78,9 @@ class HeldCommand:
 
     def __exit__(self, *exception: object) -> None:
         if self.ending is None:
-            self.send(signal.SIGKILL)
-        os.kill(self.reaper.pid, signal.SIGKILL)
-        os.waitpid(self.reaper.pid, 0)
+            self.reaper.send(signal.SIGKILL)
+        self.reaper.release()
+        os.waitpid(self.reaper.keeper_pid, 0)
         for descriptor in self._gate, self._messages, self.reaper.reports:
             os.close(descriptor)
 

@@ -30,8 +30,6 @@ _SI_KERNEL = 0x80
 """The ``si_code`` of a signal from the terminal, which the command has received too."""
 _POLL_SECONDS = 0.25
 """How often running processes are checked for their exit, and their counters read from /proc."""
-_GRACE_SECONDS = 3.0
-"""How long a command has to exit at the time limit, before it is killed."""
 _ATTACH_ATTEMPTS = 5
 """perf fails if a thread exits while it attaches, so it gets several attempts."""
 
@@ -180,12 +178,8 @@ class _Waiter:
         was_running, ending = not self.has_ended(), self._command.ending
         if ending is not None and not (ending.is_interrupted or self.stop_signal):
             return False
-        self._command.send(signal.SIGTERM)
-        deadline = time.monotonic() + _GRACE_SECONDS
-        self.wait(_GRACE_SECONDS)
-        while self._command.send(0) and time.monotonic() < deadline:  # Descendants may outlive it.
-            time.sleep(_POLL_SECONDS / 10)
-        self._command.send(signal.SIGKILL)
+        for seconds in self._command.reaper.terminate():
+            self._wait_for_signal(seconds)
         self.wait(inf)
         return was_running
 
@@ -204,7 +198,7 @@ class _Waiter:
             return
         self.stop_signal = received.si_signo
         if self._command is not None and received.si_code != _SI_KERNEL:
-            self._command.send(received.si_signo)
+            self._command.reaper.send(received.si_signo)
 
 
 @contextmanager
