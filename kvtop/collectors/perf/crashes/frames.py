@@ -12,21 +12,26 @@ import os
 import re
 import struct
 from collections.abc import Sequence
-from contextlib import ExitStack, closing, suppress
+from contextlib import AsyncExitStack, ExitStack, closing, suppress
 
 from kvtop.collectors.perf import pipe
-from kvtop.collectors.perf.command import LIVE_SCRIPT
 from kvtop.collectors.perf.crashes.fatal_signals import FatalSignal
 from kvtop.collectors.perf.crashes.files import CrashFiles
+from kvtop.collectors.perf.live_script import start_live_script
 from kvtop.collectors.perf.pipe import EventAttr, MmapRecord
 from kvtop.collectors.perf.rewriter.substitute_files import HELD_FILES, SubstituteFiles
-from kvtop.collectors.perf.rewriter.synthetic_records import make_mmap2, make_sample
+from kvtop.collectors.perf.rewriter.synthetic_records import (
+    make_mmap2,
+    make_sample,
+    with_tagged_paths,
+)
 from kvtop.collectors.perf.script.frames import FrameParser, PrintedStack
 from kvtop.collectors.perf.script.source_frames import SourceFrames
+from kvtop.collectors.perf.stream import open_pipe
 from kvtop.linux import gateway
-from kvtop.linux.memfd import memfd_create
+from kvtop.linux.open_broker import without_tag
 from kvtop.linux.stack_sampler import ALL_REGISTERS, STACK_BYTES, register_index
-from kvtop.linux.subprocesses import output_of
+from kvtop.linux.subprocesses import read_to_end, write_all
 from kvtop.model.events import SIGNAL_HANDLER, CrashFrame
 from kvtop.model.profile.frames import Frame, FrameKind
 from kvtop.model.profile.stacks import StackTable
@@ -79,12 +84,7 @@ async def crash_frames(
         )
         symbols = ObjectSymbols(was_replaced=substitutes.was_replaced, mappings=reported)
         symbols.set_perf_version(perf_version)
-        stream = memfd_create("kvtop-crash")
-        resources.callback(os.close, stream)
-        os.write(stream, b"".join((_stream_header(), *records, _sample(fatal, mappings))))
-        os.lseek(stream, 0, os.SEEK_SET)
-        command = *LIVE_SCRIPT, *_SCRIPT_OPTIONS
-        _, text, _ = await output_of(command, _SECONDS_FOR_PERF, stdin=stream)
+        text = await _printed_stack(b"".join(records), _sample(fatal, mappings), substitutes)
         lines = [line for line in reversed(text.split("\n")) if line.startswith("\t")]
         lines = await asyncio.to_thread(_with_signal_handlers, symbols, pid, lines[-_MAX_DEPTH:])
 
@@ -96,6 +96,22 @@ async def crash_frames(
         for late in sources.late_frames():
             table.fill_in(late.frames)
         return tuple(map(_crash_frame, table.resolved(stack)))
+
+
+async def _printed_stack(mappings: bytes, sample: bytes, substitutes: SubstituteFiles) -> str:
+    """Return what perf script prints for a sample, given the MMAP2 records of its process."""
+    async with AsyncExitStack() as stack, asyncio.timeout(_SECONDS_FOR_PERF):
+        (source, script_in), (script_out, sink) = open_pipe(stack), open_pipe(stack)
+        with source, sink:
+            _, broker = await start_live_script(
+                stack, _SCRIPT_OPTIONS, substitutes, source.fileno(), sink.fileno()
+            )
+        if broker is not None:
+            mappings = with_tagged_paths(mappings, _ATTR, broker.tagged)
+        with script_in:
+            os.set_blocking(script_in.fileno(), False)
+            await write_all(script_in.fileno(), _stream_header() + mappings + sample)
+        return os.fsdecode(await read_to_end(script_out.fileno()))
 
 
 def _crash_frame(frame: Frame) -> CrashFrame:
@@ -197,7 +213,7 @@ def _with_signal_handlers(symbols: ObjectSymbols, pid: int, lines: list[str]) ->
 def _is_sigreturn(symbols: ObjectSymbols, pid: int, line: str) -> bool:
     if (parts := _FRAME_LINE.fullmatch(line)) is None:
         return False
-    address, symbol, path = int(parts[1], 16), parts[2], parts[3]
+    address, symbol, path = int(parts[1], 16), parts[2], without_tag(parts[3])
     if symbol in _SIGRETURN_SYMBOLS:
         return True
     if not path.startswith("/"):

@@ -34,7 +34,10 @@ from kvtop.collectors.perf.rewriter.synthetic_records import (
     forget_mappings,
     padding,
     prefix_event_name,
+    with_tagged_paths,
 )
+from kvtop.linux.open_broker import OpenBroker
+from kvtop.linux.open_broker_worker import TAG_START
 from kvtop.linux.procfs import live_task
 from kvtop.symbols.perf_map import UNREADABLE_DIRECTORY
 from kvtop.util.bounded_dict import BoundedDict
@@ -49,7 +52,7 @@ _CALLCHAIN_POLL_INTERVAL = 1.0
 _ATTACH_POLL_INTERVAL = 0.05
 _MAX_TRACKED_EXECS = 4096
 _MAX_TRACKED_FULL_COPIES = 4096
-_RESERVED_DIRECTORIES = b"/proc/", f"{UNREADABLE_DIRECTORY}/".encode()
+_RESERVED_DIRECTORIES = b"/proc/", f"{UNREADABLE_DIRECTORY}/".encode(), TAG_START.encode()
 _COMM_IDS = struct.Struct("=II")  # the PID and TID with which a COMM record begins
 
 
@@ -75,7 +78,9 @@ class Rewriter:
         life_events: LifeEvents | None = None,
         code_mappings: CodeMappings | None = None,
     ) -> None:
-        self._substitutes = substitutes
+        self.substitutes = substitutes
+        self.broker: OpenBroker | None = None
+        """What opens the mapped files for perf script, unless perf opens them itself."""
         self._window = window  # keeps the records for a perf.data file
         self._filter = filter
         self._callchains = callchains
@@ -224,11 +229,16 @@ class Rewriter:
         self._anonymous_code.update(record, attr)
         self.unwinder.update(record)
         if record.type == pipe.MMAP2 and attr is not None:
-            record = self._substitutes.substitute(record, attr, is_resent)
+            record = self.substitutes.substitute(record, attr, is_resent)
         elif record.type == pipe.EVENT_UPDATE:
             record = self._mark_event(record)
         self._note_code(record)
-        parts.append(record.data)
+        parts.append(self._with_tags(record))
+
+    def _with_tags(self, record: Record) -> bytes:
+        if record.type != pipe.MMAP2 or self.attr is None or self.broker is None:
+            return record.data
+        return with_tagged_paths(record.data, self.attr, self.broker.tagged)
 
     def _note_code(self, record: Record) -> None:
         if self._code_mappings is not None and self.attr is not None:
@@ -280,9 +290,9 @@ class Rewriter:
 
 
 def _impersonates_substitute(record: Record) -> bool:
-    """Return whether a mapping's path could spoof a substitute file or a perf map.
+    """Return whether a mapping's path could spoof a substitute file, a perf map or a tag.
 
-    A process can only map such a path by mounting something over /proc or /dev.
+    A process can only map such a path by mounting something over /proc, /dev or the root.
     """
     mapped = pipe.read_mmap2(record.data) if record.type == pipe.MMAP2 else None
     return mapped is not None and mapped.filename.startswith(_RESERVED_DIRECTORIES)

@@ -13,14 +13,17 @@ no copy is left behind, no matter how either process ends. It is for what perf c
 - perf does not enter a chroot, and needs CAP_SYS_ADMIN to enter a container.
 
 If perf reads a file by its path, `SubstituteFiles.was_replaced` checks that it is the mapped one.
+As root, perf opens no file itself, and gets them all from `SubstituteFiles.open_for_perf`.
 """
 
 from __future__ import annotations
 
+import mmap
 import os
 import struct
 import time
 import weakref
+from collections.abc import Iterator
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
@@ -32,15 +35,18 @@ from kvtop.collectors.perf.pipe import EventAttr, MmapRecord, Record
 from kvtop.collectors.perf.rewriter.synthetic_records import (
     hide_perf_map,
     map_into_own_process,
+    mapped_file_id,
     rename_mmap2,
 )
 from kvtop.linux import gateway
 from kvtop.linux.credentials import CAP_SYS_ADMIN, has_capabilities
+from kvtop.linux.gateway import TargetContext
 from kvtop.linux.gateway_worker import is_on_overlayfs
 from kvtop.linux.memfd import memfd_create
+from kvtop.linux.open_broker_worker import DEBUG_DIRECTORY
 from kvtop.linux.procfs import live_task, proc_link, read_mappings, shares_mount_namespace
-from kvtop.symbols.aliases import alias
-from kvtop.symbols.elf import MAGIC, MAX_FILE_BYTES
+from kvtop.symbols.aliases import alias, without_alias
+from kvtop.symbols.elf import MAGIC, MAX_FILE_BYTES, is_held_by_kvtop, open_object
 from kvtop.symbols.mappings import CodeMapping, ReportedMappings
 from kvtop.symbols.objects import ObjectSymbols
 from kvtop.util.bounded_dict import BoundedDict
@@ -72,6 +78,8 @@ class _File(Struct):
     first: MmapRecord
     namespace: str
     first_mapped_at_ns: int
+    context: TargetContext
+    """The permissions of the process that has mapped it first, which may have exited since."""
     last_pid: int = 0
     """The process that has mapped it last. perf opens the file in that process's namespace."""
     is_stale: bool = False
@@ -198,10 +206,60 @@ class SubstituteFiles:
         """
         if (file := self._read_by_path.get(path)) is None:
             return pid
+        return next(self._readers(file, pid, file.last_pid), None)
+
+    def _readers(self, file: _File, *pids: int) -> Iterator[int]:
         is_own = file.namespace == self._own_namespace
         root = "" if is_own else f"{file.namespace}/"
-        readers = (each for each in (pid, file.last_pid) if gateway.context_of(each).root == root)
-        return next(readers, _NO_PROCESS if is_own else None)
+        yield from (pid for pid in pids if gateway.context_of(pid).root == root)
+        if is_own:
+            yield _NO_PROCESS
+
+    def open_for_perf(self, path: str, wanted: str) -> int | None:
+        """Open the mapped file at ``path``, or else its debug file at ``wanted``. This blocks.
+
+        Returns None if the process that has mapped the file could not open ``wanted`` itself.
+        """
+        file = self._read_by_path.get(path)
+        if wanted != path:
+            return self._open_debug_file(file, without_alias(wanted))
+        if file is not None:
+            return self._open_mapped_file(file)
+        with suppress(OSError):
+            if is_held_by_kvtop(path):
+                return open_object(_NO_PROCESS, path)
+        return None
+
+    def _open_mapped_file(self, file: _File) -> int | None:
+        if (descriptor := self._open_as_mapper(file, file.path)) is not None:
+            if _is_usable(file.first, descriptor, same_name=True):
+                return descriptor
+            os.close(descriptor)
+        descriptor = _open_mapped(file.first)
+        return _open_by_identity(file.first) if descriptor is None else descriptor
+
+    def _open_debug_file(self, file: _File | None, path: str) -> int | None:
+        is_on_host = file is None or file.namespace == self._own_namespace
+        is_of_system = path.startswith(f"{DEBUG_DIRECTORY}/") and ".." not in path
+        # Most candidates do not exist, and asking the gateway costs a thousand times more.
+        if is_on_host and is_of_system and not os.path.lexists(path):
+            return None
+        if file is not None:
+            return self._open_as_mapper(file, path)
+        with suppress(OSError):
+            if is_of_system:
+                return gateway.open_file(_NO_PROCESS, path, MAX_FILE_BYTES)
+        return None
+
+    def _open_as_mapper(self, file: _File, path: str) -> int | None:
+        for pid in self._readers(file, file.last_pid, file.first.pid):
+            try:
+                return gateway.open_file(pid, path, MAX_FILE_BYTES, named_by=file.context)
+            except ProcessLookupError:
+                continue
+            except OSError:
+                break
+        return None
 
     def close(self) -> None:
         """Close the files held open for perf script, which can then no longer resolve them."""
@@ -215,7 +273,8 @@ class SubstituteFiles:
         watched = None if file is None else self._watched.get(file.path)
         if file is None or file.is_stale or (watched is not None and watched.is_overwritten()):
             namespace = self._namespaces.get(mapped.pid, self._own_namespace)
-            file = _File(self._new_path(mapped, namespace), mapped, namespace, mapped_at_ns)
+            path, context = self._new_path(mapped, namespace), gateway.context_of(mapped.pid)
+            file = _File(path, mapped, namespace, mapped_at_ns, context)
         file.last_pid = mapped.pid
         for key in (
             (mapped.filename, mapped.file, file.namespace),
@@ -331,6 +390,35 @@ def _open_mapped(mapped: MmapRecord) -> int | None:
             return descriptor
         os.close(descriptor)
     return None
+
+
+def _open_by_identity(mapped: MmapRecord) -> int | None:
+    """Open a mapped file with kvtop's permissions, if it is certainly the one that was mapped.
+
+    This is for a process that has exited before its own permissions were known. To map a file, a
+    process must be allowed to read it, or to execute it.
+    """
+    path = os.fsdecode(mapped.filename)
+    try:
+        descriptor = gateway.open_file(os.getpid(), path, max_bytes=0)
+    except OSError:
+        return None
+    mode = os.fstat(descriptor).st_mode
+    is_execute_only = (mode & 0o111) << 2 & ~mode
+    if not is_execute_only and (path, mapped.file) in _identities_when_mapped(descriptor):
+        return descriptor
+    os.close(descriptor)
+    return None
+
+
+def _identities_when_mapped(descriptor: int) -> set[tuple[str, bytes]]:
+    """Map a file, and return the path and file ID of each of kvtop's mappings.
+
+    On Btrfs and overlayfs, stat(2) reports other numbers than a mapping has.
+    """
+    with suppress(OSError, ValueError), mmap.mmap(descriptor, 1, prot=mmap.PROT_READ):
+        return {(each.file, mapped_file_id(each)) for each in read_mappings(os.getpid())}
+    return set()
 
 
 def _is_usable(mapped: MmapRecord, descriptor: int, same_name: bool) -> bool:

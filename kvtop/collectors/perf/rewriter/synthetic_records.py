@@ -5,11 +5,11 @@ from __future__ import annotations
 import mmap
 import os
 import struct
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from kvtop.collectors.perf import pipe
 from kvtop.collectors.perf.pipe import HEAD, MMAP2_BODY, EventAttr, MmapRecord, Record, as_record
-from kvtop.linux.procfs import read_mappings
+from kvtop.linux.procfs import Mapping, read_mappings
 from kvtop.symbols.perf_map import UNREADABLE_DIRECTORY
 
 _USER_MODE = 2
@@ -47,13 +47,18 @@ def current_mappings(pid: int, attr: EventAttr, time_ns: int) -> list[Record]:
         name = os.fsencode(mapping.file)
         if not name.startswith((b"/", b"[vdso]")):
             continue
-        device = (int(number, 16) for number in mapping.device.split(":"))
-        file = struct.pack("=IIQ", *device, mapping.inode)
+        file = mapped_file_id(mapping)
         mapped = MmapRecord(
             pid, pid, mapping.start, mapping.end - mapping.start, mapping.offset, name, file
         )
         records.append(as_record(make_mmap2(mapped, attr, time_ns)))
     return records
+
+
+def mapped_file_id(mapping: Mapping) -> bytes:
+    """Return the device and inode of a line of /proc/PID/maps in the format of `file_id`."""
+    device = (int(number, 16) for number in mapping.device.split(":"))
+    return struct.pack("=IIQ", *device, mapping.inode)
 
 
 def file_id(status: os.stat_result) -> bytes:
@@ -70,6 +75,20 @@ def rename_mmap2(data: bytes, attr: EventAttr, filename: bytes, offset: int) -> 
     return HEAD.pack(pipe.MMAP2, HEAD.unpack_from(data)[1], 8 + len(body)) + body
 
 
+def with_tagged_paths(records: bytes, attr: EventAttr, tagged: Callable[[bytes], bytes]) -> bytes:
+    """Return MMAP2 records in which each path of a file is replaced by ``tagged(path)``."""
+    parts = []
+    while records:
+        _, _, size = HEAD.unpack_from(records)
+        data, records = records[:size], records[size:]
+        mapped = pipe.read_mmap2(data)
+        if mapped and mapped.filename.startswith(b"/") and not mapped.filename.startswith(_NO_FILE):
+            data = rename_mmap2(data, attr, tagged(mapped.filename), mapped.offset)
+        parts.append(data)
+    return b"".join(parts)
+
+
+_NO_FILE = b"//", f"{UNREADABLE_DIRECTORY}/".encode()
 _ANONYMOUS_MEMORY = b"//anon", b"/dev/zero", b"/anon_hugepage", b"[stack", b"/SYSV", b"[heap]"
 """Name prefixes of mappings for which perf opens /tmp/perf-PID.map if they are executable
 (util/map.c)."""

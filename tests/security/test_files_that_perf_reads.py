@@ -1,0 +1,178 @@
+"""perf script reads a file for a target only if the target could read that file itself."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from kvtop.collectors.perf.pipe import MmapRecord, as_record
+from kvtop.collectors.perf.rewriter.substitute_files import SubstituteFiles
+from kvtop.collectors.perf.rewriter.synthetic_records import file_id, make_mmap2
+from tests.collectors.helpers import KVTOP, kvtop
+from tests.collectors.perf.test_substitute_files import ATTR
+from tests.environment import MOUNTS, needs, needs_perf, needs_tool
+from tests.security.attacker import ATTACKER, Sandbox
+from tests.security.targets import compile_c, recorded_text
+
+pytestmark = [pytest.mark.live, needs_perf, needs_tool("setpriv"), needs_tool("objcopy")]
+
+PROGRAM = """
+#include <time.h>
+__attribute__((noinline)) void NAME(void) { for (volatile int i = 0; i < 1000000; i++); }
+int main(void) { while (clock() < CLOCKS_PER_SEC * SECONDS) NAME(); }
+"""
+BUILD_ID = "12" * 20
+AS_ATTACKER = f"setpriv --reuid {ATTACKER} --regid {ATTACKER} --clear-groups"
+
+
+def build(path: str, name: str, seconds: float = 0.7) -> None:
+    flags = f"-DNAME=work_of_{name}", f"-DSECONDS={seconds}", f"-Wl,--build-id=0x{BUILD_ID}"
+    compile_c(PROGRAM, Path(path), "-g0", *flags)
+
+
+@pytest.fixture(autouse=True)
+def programs(sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Provide two programs that differ only in a function's name, and a stripped copy."""
+    monkeypatch.chdir(sandbox.directory)
+    build("root/secret", "secret")
+    build("attacker/own", "own")
+    subprocess.run(["objcopy", "--strip-all", "attacker/own", "attacker/app"], check=True)
+    Path("attacker/app").chmod(0o755)
+
+
+def add_debug_link(program: str, link: str | Path) -> None:
+    Path("link").write_bytes(os.fsencode(link).ljust(256, b"\0"))
+    subprocess.run(["objcopy", "--add-section", ".gnu_debuglink=link", program], check=True)
+
+
+def names_in_run(script: str) -> set[str]:
+    kvtop("--once", "--record", "root/run.kvtop", "--", "sh", "-c", script, check=True)
+    text = recorded_text(Path("root/run.kvtop"))
+    assert '"SampleBatch"' in text and "/@kv" not in text
+    return {name for name in ("own", "secret") if f"work_of_{name}" in text}
+
+
+def test_a_debug_link_to_a_private_file_reveals_no_names(sandbox: Sandbox) -> None:
+    add_debug_link("attacker/app", sandbox.root_only / "secret")
+
+    assert names_in_run(f"{AS_ATTACKER} attacker/app") == set()
+
+
+def test_a_symlink_in_place_of_a_debug_file_reveals_no_names(sandbox: Sandbox) -> None:
+    Path("attacker/.debug").mkdir()
+    sandbox.plant("symlink", Path("attacker/.debug/app"), sandbox.root_only / "secret")
+
+    assert names_in_run(f"{AS_ATTACKER} attacker/app") == set()
+
+
+def test_a_debug_link_to_a_file_that_root_has_mapped_reveals_no_names(sandbox: Sandbox) -> None:
+    build("root/secret", "secret", seconds=0)
+    add_debug_link("attacker/app", "../root/secret")
+
+    assert names_in_run(f"root/secret; {AS_ATTACKER} attacker/app") == set()
+
+
+@needs(MOUNTS)
+def test_a_debug_link_in_a_container_does_not_lead_to_the_hosts_files(sandbox: Sandbox) -> None:
+    Path("public").mkdir(mode=0o755)
+    shutil.copy("root/secret", "public")
+    add_debug_link("attacker/app", f"/proc/{os.getpid()}/root{sandbox.directory}/public/secret")
+
+    script = "mount -t tmpfs none public; attacker/app"
+
+    assert names_in_run(f"unshare --mount sh -c '{script}'") == set()
+
+
+def test_a_debug_file_that_only_the_target_may_read_gives_names() -> None:
+    add_debug_link("attacker/app", "own")
+    Path("attacker").chmod(0o700)
+
+    assert names_in_run(f"{AS_ATTACKER} attacker/app") == {"own"}
+
+
+@needs(MOUNTS)
+def test_a_containers_debug_file_is_found_by_its_build_id() -> None:
+    directory = f"/usr/lib/debug/.build-id/{BUILD_ID[:2]}"
+    install = f"install -D attacker/own {directory}/{BUILD_ID[2:]}.debug"
+    script = f"mount -t tmpfs none /usr/lib/debug; {install}; attacker/app; sleep 1"
+
+    assert names_in_run(f"unshare --mount sh -c '{script}'") == {"own"}
+
+
+def test_roots_private_program_gets_its_names_even_if_it_exits_at_once() -> None:
+    build("root/brief", "own", seconds=0.002)
+
+    assert names_in_run("for _ in $(seq 200); do root/brief; done") == {"own"}
+
+
+@pytest.fixture
+def files() -> Iterator[SubstituteFiles]:
+    with closing(SubstituteFiles()) as substitutes:
+        yield substitutes
+
+
+def map_in_exited_process(files: SubstituteFiles, program: Path) -> None:
+    with subprocess.Popen(["true"]) as exited:
+        file = os.fsencode(program), file_id(program.stat())
+    mapped = MmapRecord(exited.pid, exited.pid, 0x1000, 0x1000, 0, *file)
+    files.substitute(as_record(make_mmap2(mapped, ATTR, time.monotonic_ns())), ATTR)
+
+
+def perf_gets(files: SubstituteFiles, program: Path) -> bool:
+    descriptor = files.open_for_perf(str(program), str(program))
+    if descriptor is not None:
+        os.close(descriptor)
+    return descriptor is not None
+
+
+@pytest.mark.parametrize("other", ["root/secret", "attacker/own"])
+def test_perf_does_not_get_a_file_that_is_swapped_in_for_a_moment(
+    sandbox: Sandbox, files: SubstituteFiles, other: str
+) -> None:
+    program = sandbox.attacker_home / "app"
+    map_in_exited_process(files, program)
+
+    aside = program.rename("attacker/aside")
+    sandbox.plant("symlink", program, sandbox.directory / other)
+    while_swapped = perf_gets(files, program)
+    aside.rename(program)
+
+    assert not while_swapped and perf_gets(files, program)
+
+
+@pytest.mark.parametrize(("mode", "is_read"), [(0o700, True), (0o711, False)])
+def test_a_program_that_some_may_only_execute_is_not_read_for_an_unknown_user(
+    sandbox: Sandbox, files: SubstituteFiles, mode: int, is_read: bool
+) -> None:
+    (program := sandbox.root_only / "secret").chmod(mode)
+    map_in_exited_process(files, program)
+
+    assert perf_gets(files, program) == is_read
+
+
+WITH_ANOTHER_LISTENER = """
+import os, socket, sys
+from kvtop.linux import open_broker_worker as worker
+worker.CALLS = worker.SystemCalls(*worker.CALLS[:2], *6 * [0xFFFF])
+ours, theirs = socket.socketpair()
+worker.hand_over_opens(0, ours)
+theirs.set_inheritable(True)
+os.execvp(sys.argv[1], sys.argv[1:])
+"""
+"""It runs a command under a seccomp filter that has a listener, as LXD does."""
+
+
+def test_functions_have_names_where_the_kernel_refuses_a_second_listener() -> None:
+    command = [sys.executable, "-c", WITH_ANOTHER_LISTENER, *KVTOP, "--once", "--", "attacker/own"]
+
+    result = subprocess.run(command, capture_output=True, text=True, check=True)
+
+    assert "work_of_own" in result.stdout + result.stderr
