@@ -159,7 +159,7 @@ HELP_EXAMPLES = {
             "", {"night.html": r"(?s)<html.*parse"}, replace={"db1/kvtop": CLICKHOUSE}, marks=[SLOW]
         )
     ),
-    # diff. Both sides are the same run, so every gate must pass.
+    # diff. Both sides are nearly the same run, so every gate must pass.
     "kvtop diff before.kvtop after.kvtop": Expected(
         "No significant change", recording="long_recording"
     ),

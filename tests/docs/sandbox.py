@@ -25,6 +25,11 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from msgspec.structs import replace
+
+from kvtop.formats.recording.reader import Recording
+from kvtop.formats.recording.writer import RecordingWriter
+from kvtop.model.events import CommandExit, SampleBatch
 from tests.docs.pages import ROOT
 
 DEFAULT_DURATION_SECONDS = 2
@@ -145,8 +150,9 @@ class Sandbox:
                 child.wait(max(1.0, deadline - time.monotonic()))
         finally:
             os.close(terminal)
-        exit_code = child.poll()
-        return TIMEOUT_EXIT_CODE if exit_code is None else exit_code, output
+        if (exit_code := child.poll()) is None:
+            return TIMEOUT_EXIT_CODE, output
+        return 128 - exit_code if exit_code < 0 else exit_code, output  # as a shell reports it
 
     def start_server(self, executable: Path) -> int:
         """Start a busy process with the name of ``executable``, and return its PID."""
@@ -215,12 +221,32 @@ def _create_input_files(work: Path, script: str, get_fixture: Callable[[str], Pa
     mentioned_recordings = set(re.findall(r"[\w-]+\.kvtop\b", script))
     created_recordings = set(re.findall(r"--record ([\w-]+\.kvtop)\b", script))
     for name in mentioned_recordings - created_recordings:
-        shutil.copy(get_fixture("recording"), work / name)
+        # A gate refuses a copy of its baseline.
+        create = (
+            _write_similar_run if "--fail-on" in script and name == "after.kvtop" else shutil.copy
+        )
+        create(get_fixture("recording"), work / name)
     profiles = set(re.findall(r"[\w-]+\.data\b", script))
     if "perf script" in script:
         profiles.add("perf.data")
     for name in profiles:
         shutil.copy(get_fixture("perf_data"), work / name)
+
+
+def _write_similar_run(source: Path, path: Path) -> None:
+    """Write a recording that lacks one of perf's samples, and whose command takes 1 µs longer."""
+    recording = Recording.open(source)
+    events = list(recording.events())
+    batches = [event for event in events if isinstance(event, SampleBatch) and event.samples]
+    writer = RecordingWriter(path, recording.meta, recording.table)
+    for event in events:
+        if event is batches[len(batches) // 2]:
+            writer.write(replace(event, samples=event.samples[1:]))
+        elif isinstance(event, CommandExit):
+            writer.write(replace(event, time=event.time + 1e-6))
+        else:
+            writer.write(event)
+    writer.close(recording.span[1])
 
 
 def _environment(home: Path, programs: Path) -> dict[str, str]:
