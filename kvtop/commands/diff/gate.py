@@ -20,7 +20,7 @@ from kvtop.commands.diff.functions import (
     group_change,
     group_rates,
 )
-from kvtop.commands.diff.metrics import MetricChange
+from kvtop.commands.diff.metrics import MetricChange, Role
 from kvtop.commands.diff.model import CPU_TIME, FAILED, FAILED_OPERATIONS, LATENCIES, RUN_TIME, Pair
 from kvtop.commands.diff.run_time import MIN_NOTABLE_SECONDS, RunTimeChange
 from kvtop.config.settings import UsageError
@@ -147,6 +147,7 @@ class Gate(Struct, frozen=True):
         if not condition.is_exceeded_by(change):
             if condition.pattern is None:
                 self._require_exact_enough(condition)
+                self._require_quiet_baseline(condition)
             if hidden := self._hidden_change(condition, suspects):
                 advice = _recording_advice(self.pair, hidden.data_factor)
                 status = GateStatus.INCONCLUSIVE
@@ -211,6 +212,18 @@ class Gate(Struct, frozen=True):
         worst = after - before if condition.in_seconds else after / before - 1 if before else inf
         if condition.is_exceeded_by(worst):
             raise _CannotEvaluate(self._explain_bound(row.metric.name))
+
+    def _require_quiet_baseline(self, condition: GateCondition) -> None:
+        """Raise _CannotEvaluate if a busier host slowed the old runs, and could hide a change."""
+        host, metric = self.pair.busier_host, self._row(condition).metric
+        if host is None or host.is_after:
+            return
+        if metric.name == RUN_TIME and not (self.pair.independent or host.has_busier_disk):
+            return  # `_on_equal_hosts` removes the run-queue delay.
+        if metric.role is (Role.TIME if condition.above else Role.THROUGHPUT):
+            raise _CannotEvaluate(
+                "the old run had a busier host, which could hide a slowdown; record it again"
+            )
 
     def _require_same_long_polls(self) -> None:
         """Raise _CannotEvaluate if a route has left the totals, as it does if it hangs."""

@@ -13,6 +13,7 @@ from kvtop.commands.diff.headline import headline
 from kvtop.commands.diff.host_load import HostLoad, find_busier_host
 from kvtop.commands.diff.inputs import open_pair
 from kvtop.commands.diff.model import Selection
+from kvtop.config.settings import UsageError
 from tests.commands.diff.runs import Service, compared
 from tests.factories.shop import Shop
 
@@ -128,3 +129,12 @@ def test_the_load_is_read_from_recordings() -> None:
     host = open_pair([before], [after], Selection()).busier_host
 
     assert host is not None and not host.is_after
+
+
+def test_a_limit_on_latency_does_not_pass_if_the_old_run_had_a_busier_host() -> None:
+    with pytest.raises(UsageError, match="the old run had a busier host"):
+        compared(SLOWED, Service(latency=0.025, host=QUIET), "p50>10%")
+
+
+def test_a_limit_on_cpu_time_passes_if_the_old_run_had_a_busier_host() -> None:
+    assert compared(SLOWED, Service(host=QUIET), "cpu/op>10%").status.exit_code == 0

@@ -13,6 +13,7 @@ import pyperf  # type: ignore[import-untyped]
 from msgspec import Struct
 
 from kvtop.cli.gate_status import GateStatus, hidden_change, overall_status
+from kvtop.commands.store.bench.host_load import HostLoad, stored_host_load
 from kvtop.commands.store.bench.latencies import stored_latencies
 from kvtop.config.settings import UsageError
 from kvtop.model.profile.statistics import (
@@ -42,10 +43,13 @@ class BenchmarkResult(Struct, frozen=True):
     p99: float | None
     """The 99th percentile of the latency in seconds, or None if latencies were not measured."""
     environment: Mapping[str, object]
+    host_load: HostLoad
 
 
 Results = Mapping[str, BenchmarkResult]
 """The result of each benchmark, by name."""
+_Pair = tuple[BenchmarkResult, BenchmarkResult]
+"""A benchmark's result in the baseline, and its new result."""
 
 _ERRORS_OF_PYPERF = (
     *(ValueError, KeyError, TypeError, AttributeError, EOFError, OverflowError),
@@ -87,6 +91,7 @@ def _summarize(benchmark: pyperf.Benchmark) -> BenchmarkResult:
         is_time=benchmark.get_unit() == "second",
         p99=stored_latencies(run.get_metadata() for run in runs).quantile(0.99),
         environment={key: benchmark.get_metadata().get(key) for key in _ENVIRONMENT_KEYS},
+        host_load=stored_host_load(run.get_metadata() for run in runs),
     )
 
 
@@ -120,14 +125,19 @@ def compare(baseline: Results, results: Results, percent: float | None) -> GateS
         for name, (old, new) in pairs.items()
     }
     rows = [
-        [name, *_cells(pairs[name]), f"{change.relative:+z.1%}", _verdict(change, alpha)]
+        [
+            name,
+            *_cells(pairs[name]),
+            f"{change.relative:+z.1%}",
+            _verdict(pairs[name], change, alpha),
+        ]
         if (change := changes.get(name))
         else [name, *_cells([result]), "", "no baseline"]
         for name, result in results.items()
     ]
     columns = text_columns("Benchmark") + number_columns(*_COLUMNS, "Change") + text_columns("")
     print_blocks(Text(""), Table(columns, rows))
-    return GateStatus.PASS if percent is None else _check_limit(changes, percent, alpha)
+    return GateStatus.PASS if percent is None else _check_limit(pairs, changes, percent, alpha)
 
 
 def _cells(sides: Sequence[BenchmarkResult]) -> list[str]:
@@ -138,28 +148,44 @@ def _is_significant(change: Difference, alpha: float) -> bool:
     return change.p is not None and change.p < alpha
 
 
-def _verdict(change: Difference, alpha: float) -> str:
+def _had_busier_host(result: BenchmarkResult, other: BenchmarkResult) -> bool:
+    return result.is_time and result.host_load.is_busier_than(other.host_load)
+
+
+def _verdict(pair: _Pair, change: Difference, alpha: float) -> str:
     if not _is_significant(change, alpha):
         return "not significant"
+    faster, slower = pair if change.delta > 0 else pair[::-1]
+    if _had_busier_host(slower, faster):
+        return "unclear: busier host"
     return "slower" if change.delta > 0 else "faster"
 
 
-def _check_limit(changes: Mapping[str, Difference], percent: float, alpha: float) -> GateStatus:
+def _check_limit(
+    pairs: Mapping[str, _Pair], changes: Mapping[str, Difference], percent: float, alpha: float
+) -> GateStatus:
     statuses, items = [], []
     for name, change in changes.items():
         status, text = GateStatus.INCONCLUSIVE, f"{change.relative:+z.1%} per operation"
+        (old, new), advice = pairs[name], _ADVICE
         if change.delta > percent / 100 * change.before.value:
             text += f", past the limit of {percent:g}%"
-            if _is_significant(change, alpha):
+            if _had_busier_host(new, old):
+                text += ", but the new run had a busier host"
+                advice = "measure it again on a quiet machine"
+            elif _is_significant(change, alpha):
                 status = GateStatus.FAIL
             else:
                 text += ", which may be noise"
+        elif _had_busier_host(old, new):
+            text += ", but the baseline had a busier host, which could hide a slowdown"
+            advice = "measure the baseline again on a quiet machine"
         elif hidden := hidden_change(change.before, change.after, percent / 100):
             text += f", but noise could hide up to {hidden.size:+z.1%}"
         else:
             continue
         if status is GateStatus.INCONCLUSIVE:
-            text += f"; {_ADVICE}"
+            text += f"; {advice}"
             print(f"kvtop: {name} is inconclusive: {text}.", file=sys.stderr)
         statuses.append(status)
         items.append(Item(status.upper(), f"{name}: {text}"))
@@ -168,7 +194,7 @@ def _check_limit(changes: Mapping[str, Difference], percent: float, alpha: float
     return overall_status(statuses)
 
 
-def _warn_of_other_environment(pairs: Sequence[tuple[BenchmarkResult, BenchmarkResult]]) -> None:
+def _warn_of_other_environment(pairs: Sequence[_Pair]) -> None:
     differences = (
         f"{key} {old.environment[key]}, now {new.environment[key]}"
         for old, new in pairs

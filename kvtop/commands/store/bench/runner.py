@@ -20,6 +20,7 @@ import pyperf  # type: ignore[import-untyped]
 from kvtop import __version__
 from kvtop.cli.file_guard import OutputFile, check_outputs
 from kvtop.commands.store.bench.benchmark import Suite
+from kvtop.commands.store.bench.host_load import HostLoadHook
 from kvtop.commands.store.bench.latencies import LatencyHook
 from kvtop.config.errors import UsageError
 from kvtop.linux.output_files import (
@@ -46,13 +47,15 @@ def measure(
     runner = pyperf.Runner(
         program_args=(*program_args, *names, "--"),
         metadata={"kvtop_version": __version__},
-        hooks=[LatencyHook],
+        hooks=[LatencyHook, HostLoadHook],
     )
     if "--help" not in pyperf_options:
         # Keep the error for an invalid option short.
         runner.argparser.usage = "kvtop bench NAME ... -- [pyperf options, see --help]"
     runner.argparser.prog = "kvtop bench"
-    runner.argparser.set_defaults(inherit_environ=["TMPDIR"], hook=[LatencyHook.name])
+    runner.argparser.set_defaults(
+        inherit_environ=["TMPDIR"], hook=[LatencyHook.name, HostLoadHook.name]
+    )
     try:
         runner.parse_args(list(pyperf_options))
     except SystemExit as stop:
@@ -67,7 +70,11 @@ def measure(
     check_outputs(outputs, [baseline] if baseline else [])
     for output in outputs:
         _require_writable(output.path)
-    with _redirected(runner.args, "output"), _redirected(runner.args, "append"):
+    with (
+        _redirected(runner.args, "output"),
+        _redirected(runner.args, "append"),
+        _passing_on_interrupt(),
+    ):
         results = []
         for number, name in enumerate(names, 1):
             benchmark = suite.benchmarks[name]
@@ -86,6 +93,17 @@ def measure(
                 )
             )
     return None if runner.args.worker else pyperf.BenchmarkSuite(results)
+
+
+@contextmanager
+def _passing_on_interrupt() -> Iterator[None]:
+    """Raise the KeyboardInterrupt that pyperf turns into exit code 1, the code of a failed gate."""
+    try:
+        yield
+    except SystemExit as stop:
+        if isinstance(stop.__context__, KeyboardInterrupt):
+            raise KeyboardInterrupt from None
+        raise
 
 
 def _require_writable(path: Path) -> None:

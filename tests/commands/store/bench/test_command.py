@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gzip
+import os
 import re
 import subprocess
 import sys
@@ -16,7 +17,7 @@ from kvtop.cli.main import main
 from kvtop.commands.store.bench import results
 from kvtop.commands.store.bench.benchmark import CLUSTER
 from kvtop.commands.store.bench.command import select_benchmarks
-from tests.collectors.helpers import installed
+from tests.collectors.helpers import installed, processes
 from tests.environment import needs_perf
 
 pytestmark = pytest.mark.live
@@ -32,7 +33,7 @@ def bench(*argv: str | Path) -> subprocess.CompletedProcess[str]:
 
 
 def fake_results(
-    path: Path, means: dict[str, float], host: str = "here", noise: float = 0.02
+    path: Path, means: dict[str, float], host: str = "here", noise: float = 0.02, **load: float
 ) -> Path:
     """Write a pyperf result with twenty values per benchmark, which are ``noise`` apart."""
     spread = [1 + noise * (number % 3 - 1) for number in range(20)]
@@ -42,7 +43,7 @@ def fake_results(
                 [
                     pyperf.Run(
                         [mean * factor],
-                        metadata={"name": name, "hostname": host},
+                        metadata={"name": name, "hostname": host, **load},
                         collect_metadata=False,
                     )
                     for factor in spread
@@ -101,6 +102,47 @@ def test_a_noisy_change_within_the_limit_is_inconclusive(tmp_path: Path, capfd: 
     assert compare(before, now, 5) == 2
 
     assert "+2.0% per operation, but noise could hide up to +" in capfd.readouterr().err
+
+
+QUIET = {"kvtop_share_of_others": 0.02, "runnable_threads": 1, "cpu_count": 2}
+BUSY = {**QUIET, "kvtop_share_of_others": 0.5}
+
+
+@pytest.mark.parametrize(
+    "load", [BUSY, {"runnable_threads": 3, "cpu_count": 2}], ids=["measured", "an older result"]
+)
+def test_a_baseline_from_a_busier_host_cannot_pass(tmp_path: Path, capfd: Capture, load) -> None:
+    before = fake_results(tmp_path / "before.json", {"write": 1.0}, **load)
+    now = fake_results(tmp_path / "now.json", {"write": 0.8}, **QUIET)
+
+    assert compare(before, now, 5) == 2
+
+    output, error = capfd.readouterr()
+    assert "the baseline had a busier host" in error and "faster" not in output
+
+
+@pytest.mark.parametrize(
+    ("old_load", "new_load", "seconds", "exit_code"),
+    [(QUIET, BUSY, 1.5, 2), (QUIET, BUSY, 1.0, 0), (BUSY, QUIET, 1.5, 1), (BUSY, BUSY, 1.0, 0)],
+)
+def test_a_busier_host_matters_only_if_it_could_explain_the_outcome(
+    tmp_path: Path, old_load, new_load, seconds: float, exit_code: int
+) -> None:
+    before = fake_results(tmp_path / "before.json", {"write": 1.0}, **old_load)
+    now = fake_results(tmp_path / "now.json", {"write": seconds}, **new_load)
+
+    assert compare(before, now, 5) == exit_code
+
+
+def test_a_result_stores_the_cpu_use_of_other_programs(tmp_path: Path) -> None:
+    cpu = str(min(os.sched_getaffinity(0)))
+    spin = ["taskset", "-c", cpu, sys.executable, "-c", "while True: pass"]
+    options = "--processes=1", "--values=3", "--min-time=0.2", f"--affinity={cpu}"
+    with processes(spin):
+        bench("codec.frame", "--", *options, "-o", tmp_path / "busy.json")
+
+    share = results.read_results(tmp_path / "busy.json")["codec.frame"].host_load.share_of_others
+    assert share is not None and 0.3 < share < 0.99  # The benchmark's own time is left out.
 
 
 def test_a_gate_refuses_a_benchmark_without_a_baseline(tmp_path: Path, capfd: Capture) -> None:
