@@ -38,6 +38,7 @@ from kvtop.cli.streams import OutputError
 from kvtop.config.errors import UsageError
 from kvtop.util import resources
 from kvtop.util.sanitize import safe_text
+from kvtop.util.signals import note_signal
 lazy from kvtop.cli import targets
 lazy from kvtop.cli.global_options import apply_global_options
 lazy from kvtop.cli.targets import (
@@ -201,7 +202,7 @@ def main(argv: Sequence[str] | None = None, program: str = "kvtop") -> int:
         print(f"kvtop: {error}", file=sys.stderr)
         return 2
     except KeyboardInterrupt:
-        return 128 + signal.SIGINT
+        return note_signal(signal.SIGINT)
     except Exception as error:
         return _report_unexpected(error)
 

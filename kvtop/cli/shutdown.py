@@ -21,7 +21,7 @@ from kvtop.linux.terminal import is_in_foreground
 from kvtop.util import budget
 from kvtop.util.resources import explain_shortage
 from kvtop.util.sanitize import safe_text
-from kvtop.util.signals import not_ignored
+from kvtop.util.signals import exit_at_once, not_ignored, note_signal
 lazy from kvtop.session.base import Session
 
 _log = logging.getLogger("kvtop.run")
@@ -101,11 +101,12 @@ class Shutdown:
         return self.exit_code or app.return_code or 0
 
     def _handle_signal(self, number: int, frame: FrameType | None) -> None:
+        exit_code = note_signal(number)
         if self._is_for_command(number):
             return
-        self.exit_code = 128 + number
+        self.exit_code = exit_code
         if self._forced_exit is None:
-            self._forced_exit = threading.Timer(_SIGNAL_GRACE_SECONDS, os._exit, (self.exit_code,))
+            self._forced_exit = threading.Timer(_SIGNAL_GRACE_SECONDS, exit_at_once, (exit_code,))
             self._forced_exit.daemon = True
             self._forced_exit.start()
         self._loop.call_soon_threadsafe(self._callback, self.exit_code)
@@ -157,7 +158,7 @@ def run_event_loop(main: Coroutine[None, None, int]) -> int:
     def exit_now() -> None:
         with suppress(OSError, ValueError):
             sys.stdout.flush()
-        os._exit(exit_code)
+        exit_at_once(exit_code)
 
     watchdog = threading.Timer(_THREAD_JOIN_SECONDS, exit_now)
     watchdog.daemon = True

@@ -102,7 +102,8 @@ async def _run(config: Config, reporter: Reporter | None, exporter: Exporter | N
         if reporter is None and config.headless:
             reporter = _headless_reporter(config)
         session = make_session(config)
-        return await _run_to_end(session, reporter, exporter, shutdown)
+        exit_code = await _run_to_end(session, reporter, exporter, shutdown)
+    return shutdown.exit_code or exit_code  # The signal may have come during the clean-up.
 
 
 def _headless_reporter(config: Config) -> Reporter:

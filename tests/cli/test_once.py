@@ -180,7 +180,7 @@ def test_a_signal_leaves_a_complete_recording(number: signal.Signals, tmp_path: 
         sum(range(100_000))
     running.send_signal(number)
     out, _ = running.communicate(timeout=30)
-    assert running.returncode == 128 + number
+    assert running.returncode == (-number if number is signal.SIGINT else 128 + number)
     assert json.loads(out)["run"]["interrupted"]
     assert "Collecting samples" not in out
     recording = Recording.open(file)

@@ -184,7 +184,8 @@ def test_a_signal_ends_the_command_and_the_repeats_but_keeps_the_counts(number):
         process.send_signal(number)
         later_output, table = process.communicate(timeout=60)
 
-    assert (process.returncode, later_output) == (128 + number, b"")
+    expected = -number if number is signal.SIGINT else 128 + number
+    assert (process.returncode, later_output) == (expected, b"")
     assert b"task-clock" in table
 
 

@@ -214,7 +214,8 @@ async def test_server_runs_the_nodes_of_a_classic_config_file(
             pass
     assert (await _run("kv", "--config", str(path), "put", "b", "1"))[0] == 0
     process.send_signal(ending)
-    assert await asyncio.wait_for(process.wait(), PATIENCE) == 128 + ending
+    expected = -ending if ending is signal.SIGINT else 128 + ending
+    assert await asyncio.wait_for(process.wait(), PATIENCE) == expected
     await wait_all_gone(children)
     assert (tmp_path / "kvtop-data" / "node2" / "log").is_dir()
 

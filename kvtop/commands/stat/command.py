@@ -31,6 +31,7 @@ from kvtop.targets.attach import AttachError
 from kvtop.targets.public_arguments import note_own_command, public_command
 from kvtop.util import redact
 from kvtop.util.formatting import plural
+from kvtop.util.signals import note_signal
 lazy from kvtop.session.selection import select_targets
 
 _DESCRIPTION = """\
@@ -177,7 +178,7 @@ def _repeat(options: StatOptions, repeats: int) -> tuple[list[Measurement], int]
                 return runs, latest.exit_status
             runs.append(latest)
     except KeyboardInterrupt:
-        return runs, 128 + signal.SIGINT
+        return runs, note_signal(signal.SIGINT)
     return runs, exit_status(runs)
 
 

@@ -23,7 +23,7 @@ from kvtop.linux.reaper import STOP_SIGNALS
 from kvtop.model.events import TASK_CLOCK
 from kvtop.model.events.perf_names import counter_name
 from kvtop.util.process import signal_name
-from kvtop.util.signals import not_ignored
+from kvtop.util.signals import not_ignored, note_signal
 
 _STOP_SIGNALS = not_ignored(*STOP_SIGNALS)
 _SI_KERNEL = 0x80
@@ -82,6 +82,7 @@ def measure(options: StatOptions) -> Measurement:
             from_perf.pop(TASK_CLOCK, None)  # It includes idle time.
         status = command.exit_status if command and not is_cut_short else 0
         waiter.note_pending_signals()
+        signal_status = note_signal(waiter.stop_signal) if waiter.stop_signal else 0
         if command and command.fatal_signal and not (is_cut_short or waiter.stop_signal):
             name = signal_name(command.fatal_signal)
             print(f"kvtop: the command was killed by {name}.", file=sys.stderr)
@@ -90,7 +91,7 @@ def measure(options: StatOptions) -> Measurement:
             seconds,
             user_seconds,
             system_seconds,
-            exit_status=status or (128 + waiter.stop_signal if waiter.stop_signal else 0),
+            exit_status=status or signal_status,
             is_interrupted=bool(waiter.stop_signal),
             note=note,
         )

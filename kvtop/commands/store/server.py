@@ -18,7 +18,7 @@ from kvtop.commands.store.running_servers import CONFIG_OPTION
 from kvtop.config.settings import UsageError, prepare_store_directory
 from kvtop.config.values import MAX_PORT, InvalidValue, data_directory, integer, user_path
 from kvtop.util.process import NODE_MODULE, module_command
-from kvtop.util.signals import not_ignored, stop_ignoring
+from kvtop.util.signals import not_ignored, note_signal, stop_ignoring
 from kvtop.workload.clerk.clerk import ClerkError, discover, fetch_report
 from kvtop.workload.raft.membership import refuse_removed
 from kvtop.workload.raft.types import ChangeRefused
@@ -254,7 +254,7 @@ def _run_nodes(commands: dict[int, list[str]]) -> int:
                 fail(f"node{node} {outcome}. To start it again, add --node {node} to this command.")
     finally:
         _stop(running.values())
-    return 128 + received[0] if received else 1
+    return note_signal(received[0]) if received else 1
 
 
 def _stop(children: Collection[subprocess.Popen[bytes]]) -> None:
