@@ -4,6 +4,9 @@ Each line is ``START SIZE NAME``, with hexadecimal numbers (jit-interface.txt in
 kvtop keeps ``perf script`` away from these files, for two reasons. perf reads a map only once, so
 it misses new functions and shows stale names where V8 reuses memory. And perf 6.1 trusts any file
 of that name, although every user can write to /tmp.
+
+A fork inherits its parent's code memory, and both may then compile different functions to one
+address. `PerfMaps` decides whose map names an address.
 """
 
 from __future__ import annotations
@@ -12,19 +15,24 @@ import os
 import re
 import time
 from bisect import bisect_right, insort
+from collections import OrderedDict
 from contextlib import suppress
+from functools import cached_property
 from io import FileIO
+from itertools import takewhile
 from math import inf
+from typing import NamedTuple
 
 from kvtop.linux import gateway
-from kvtop.linux.procfs import namespace_pid, read_stat
+from kvtop.linux.procfs import ancestors, namespace_pid, read_stat, start_of_stack
 
 UNREADABLE_DIRECTORY = "/dev/null"
 """The directory that replaces /tmp in perf map paths, so that perf cannot open them."""
 MAX_FUNCTIONS = 500_000
 """The most JIT functions to keep, which take about 100 MB. A large JVM has 100,000."""
 
-_MAP_PATH = re.compile(rf"(?:/tmp|{UNREADABLE_DIRECTORY})/perf-(\d{{1,10}})\.map")
+_MAP_PATH = re.compile(rf"(?:/tmp|{UNREADABLE_DIRECTORY}(?:/\d+)?)/perf-(\d{{1,10}})\.map")
+_MAX_MAPS = 64
 _MAX_BYTES = 64 << 20
 _MAX_BYTES_PER_READ = 1 << 20
 _MAX_NAME_BYTES = 4096
@@ -39,8 +47,16 @@ _REOPEN_SECONDS = 1.0
 _CLOCK_ERROR_SECONDS = 1.0
 """Some file systems round their times down to whole seconds."""
 
-_Entry = tuple[int, int, bytes]
-"""A line of a perf map: (sequence number, end address, name). Later lines have higher numbers."""
+_Entry = tuple[int, int, bytes, bool]
+"""A line of a perf map: (sequence number, end address, name, whether it has replaced a line with
+another name). Later lines have higher numbers."""
+
+
+class _Found(NamedTuple):
+    name: str
+    """The name in the newest line that covers an address."""
+    is_reused: bool
+    """Whether an older line gives the address another name."""
 
 
 def map_pid(path: str) -> int | None:
@@ -51,19 +67,20 @@ def map_pid(path: str) -> int | None:
 
 def has_perf_map(pid: int) -> bool:
     """Return whether a process has a perf map that its own user or root wrote."""
-    file = _open_map(pid)
-    if file is None:
-        return False
-    file.close()
-    return True
+    with suppress(OSError):
+        if (file := _open_map(pid)) is not None:
+            file.close()
+            return True
+    return False
 
 
 def _open_map(pid: int) -> FileIO | None:
+    """Return a process's perf map, or None if it has none. Raises OSError if it is unreadable."""
     path = f"/tmp/perf-{namespace_pid(str(pid)) or pid}.map"
     # Most processes have no map, and asking the gateway costs a thousand times more than this.
     if gateway.context_of(pid).shares_root and not os.path.lexists(path):
         return None
-    with suppress(OSError):
+    with suppress(FileNotFoundError):
         file = FileIO(gateway.open_private_file(pid, path, _MAX_BYTES))
         if not _is_older_than(file, pid):
             return file
@@ -78,19 +95,72 @@ def _is_older_than(file: FileIO, pid: int) -> bool:
     return (stat := read_stat(pid)) is not None and written_at < stat.started - _CLOCK_ERROR_SECONDS
 
 
+class PerfMaps:
+    """The perf maps of the processes that were sampled most recently."""
+
+    def __init__(self) -> None:
+        self._maps: OrderedDict[int, PerfMap] = OrderedDict()
+
+    def find(
+        self, pid: int, mapped_by: int, address: int, is_executing: bool
+    ) -> tuple[str, int] | None:
+        """Return the function at an address of ``pid``, and the PID whose map names it, or None.
+
+        ``mapped_by`` is the process that has mapped the memory: ``pid``, or an ancestor from which
+        ``pid`` has inherited it. ``is_executing`` is False for a return address.
+        """
+        own = self._map_of(pid)
+        if (found := own.find(address)) is not None:
+            return None if found.is_reused and own.is_shared else (found.name, pid)
+        if own.is_unreadable:
+            return None
+        suppliers = [] if mapped_by == pid else own.forked_from_until(mapped_by)
+        # A fork that is about to exec has only return addresses in generated code.
+        if is_executing and not own.is_open:
+            for ancestor in suppliers or own.forked_from:
+                self._map_of(ancestor).share()
+        for ancestor in suppliers:
+            if (found := self._map_of(ancestor).find(address)) is not None:
+                # The map does not say which of several names the address had at the fork.
+                return None if found.is_reused else (found.name, ancestor)
+        return None
+
+    def has_new_names(self) -> bool:
+        """Return whether an earlier call of `find` may now give a different result."""
+        # Do not stop at the first change: each map reports its changes only once.
+        changes = [perf_map.has_new_names() for perf_map in self._maps.values()]
+        return any(changes)
+
+    def _map_of(self, pid: int) -> PerfMap:
+        if pid not in self._maps:
+            while (
+                len(self._maps) >= _MAX_MAPS or sum(map(len, self._maps.values())) > MAX_FUNCTIONS
+            ):
+                self._maps.popitem(last=False)
+            self._maps[pid] = PerfMap(pid)
+        self._maps.move_to_end(pid)
+        return self._maps[pid]
+
+
 class PerfMap:
     """The JIT functions in one process's perf map. New lines are read before each lookup."""
 
     def __init__(self, pid: int) -> None:
+        self.is_shared = False
+        """Whether a fork runs generated code without a map of its own. Such a fork writes to this
+        map, through the descriptor that it has inherited."""
+        self.is_unreadable = False
+        """Whether the process may have a map that kvtop cannot open."""
         self._pid = pid
         self._file: FileIO | None = None
         self._opened_at = -inf
+        self._path_on_host, self._had_path = f"/tmp/perf-{pid}.map", False
         self._is_original_file = False
         """Whether the open file is the process's real perf map, rather than a copy made by the
         gateway. A copy never grows, and is recognized by its link count of 0.
         """
-        self._past_lookups: dict[int, str | None] = {}
-        self._has_new_lines = False
+        self._past_lookups: dict[int, _Found | None] = {}
+        self._has_new_lines = self._is_newly_shared = False
         self._clear()
 
     def __len__(self) -> int:
@@ -100,39 +170,67 @@ class PerfMap:
         if self._file is not None:
             self._file.close()
 
+    @property
+    def is_open(self) -> bool:
+        """Whether the process had a map at the latest lookup."""
+        return self._file is not None
+
+    @cached_property
+    def forked_from(self) -> list[int]:
+        """The living ancestors of which the process is a copy, the nearest first."""
+        stack = start_of_stack(self._pid)
+        return list(takewhile(lambda pid: 0 != stack == start_of_stack(pid), ancestors(self._pid)))
+
+    def forked_from_until(self, ancestor: int) -> list[int]:
+        """Return `forked_from` up to and including an ancestor, which may have exited."""
+        return [*takewhile(lambda pid: pid != ancestor, self.forked_from), ancestor]
+
+    def share(self) -> None:
+        """Set `is_shared`."""
+        self._is_newly_shared |= not self.is_shared
+        self.is_shared = True
+
     def name(self, address: int) -> str | None:
-        """Return the function that contains an address, or None."""
+        """Return the newest function that contains an address, or None."""
+        found = self.find(address)
+        return None if found is None else found.name
+
+    def find(self, address: int) -> _Found | None:
+        """Return what the map says about an address, or None if no line covers it."""
         self._read_new_lines()
-        name = self._find(address)
+        found = self._find(address)
         if len(self._past_lookups) < _MAX_REMEMBERED_LOOKUPS:
-            self._past_lookups[address] = name
-        return name
+            self._past_lookups[address] = found
+        return found
 
     def has_new_names(self) -> bool:
-        """Return whether an earlier call of `name` would now give a different result.
+        """Return whether an earlier call of `find` would now give a different result.
 
         Each change is reported once.
         """
         self._read_new_lines()
-        if not self._has_new_lines:
+        if not self._has_new_lines and not self._is_newly_shared:
             return False
-        self._has_new_lines = False
         changed = [
-            address for address, name in self._past_lookups.items() if self._find(address) != name
+            address
+            for address, found in self._past_lookups.items()
+            if self._find(address) != found or (self._is_newly_shared and found and found.is_reused)
         ]
+        self._has_new_lines = self._is_newly_shared = False
         for address in changed:
             del self._past_lookups[address]
         return bool(changed)
 
-    def _find(self, address: int) -> str | None:
+    def _find(self, address: int) -> _Found | None:
         index = bisect_right(self._starts, address)
         starts = self._starts[max(0, index - _MAX_STALE_ENTRIES) : index]
         entries = map(self._entries.__getitem__, starts)
-        containing = [(sequence, name) for sequence, end, name in entries if address < end]
+        containing = [entry for entry in entries if address < entry[1]]
         if not containing:
             return None
-        _, name = max(containing)  # Where ranges overlap, the newest line wins.
-        return os.fsdecode(name)
+        _, _, name, _ = max(containing)  # Where ranges overlap, the newest line wins.
+        is_reused = any(other != name or has_replaced for _, _, other, has_replaced in containing)
+        return _Found(os.fsdecode(name), is_reused)
 
     def _clear(self) -> None:
         self._bytes_read = 0
@@ -145,15 +243,25 @@ class PerfMap:
         if self._link_count() > 0:
             return self._file
         was_replaced = self._is_original_file
-        if not was_replaced and time.monotonic() - self._opened_at < _REOPEN_SECONDS:
+        is_due = was_replaced or time.monotonic() - self._opened_at >= _REOPEN_SECONDS
+        if not is_due and not self._has_appeared():
             return self._file
         if self._file is not None:
             self._file.close()
-        self._file, self._opened_at = _open_map(self._pid), time.monotonic()
+        self._had_path = os.path.lexists(self._path_on_host)
+        self._file, self._opened_at, self.is_unreadable = None, time.monotonic(), False
+        try:
+            self._file = _open_map(self._pid)
+        except OSError:
+            self.is_unreadable = True
         self._is_original_file = self._link_count() > 0
         if was_replaced and self._file is not None:
             self._clear()
         return self._file
+
+    def _has_appeared(self) -> bool:
+        """Return whether a map has been created, so that a fork's ancestors no longer decide."""
+        return not self._had_path and os.path.lexists(self._path_on_host)
 
     def _link_count(self) -> int:
         return 0 if self._file is None else os.fstat(self._file.fileno()).st_nlink
@@ -192,9 +300,13 @@ class PerfMap:
                 start, size = int(start_text, 16), int(size_text, 16)
             except ValueError:
                 continue
-            if start not in self._entries:
+            name, has_replaced = name[:_MAX_NAME_BYTES], False
+            if start in self._entries:
+                _, _, older_name, has_replaced = self._entries[start]
+                has_replaced |= older_name != name
+            else:
                 new_starts.append(start)
-            self._entries[start] = sequence_number, start + size, name[:_MAX_NAME_BYTES]
+            self._entries[start] = sequence_number, start + size, name, has_replaced
         if len(new_starts) >= _MIN_ENTRIES_TO_RESORT:
             self._starts = sorted([*self._starts, *new_starts])
         else:
