@@ -546,6 +546,37 @@ static __always_inline bool keeps_connection(struct exchange *before, struct tra
 	return request && !request->responded && request->last_call < before->read;
 }
 
+// Returns the request that the thread has just read and not yet acted on, or null. asyncio reads all
+// ready requests before it runs their handlers, so the last of them gets the calls of all. Such
+// requests must share one draw, or else a SAMPLED one would lack its calls. On threads that have lost
+// no call to sampling, the draws stay independent, which gives better statistics.
+static __always_inline struct exchange *ready_request(struct transfer *transfer)
+{
+	struct thread *thread = transfer->thread;
+
+	if (!thread || transfer->goroutine.address || !thread->last_unsampled_response)
+		return 0;
+	struct errand errand = thread->errand;
+	struct exchange *request = errand.call ? 0 : request_of(&errand);
+	if (!request || request->flags & (FRAMED | PIPELINED) || request->read < thread->last_blocked)
+		return 0;
+	return request->last_call || request->responded ? 0 : request;
+}
+
+// Returns whether a request that is being answered may have made a call that was not SAMPLED. That
+// is so if its event loop has just read the response to such a call, and was last handling another
+// request.
+static __always_inline bool may_lack_call(struct exchange *request, struct transfer *transfer)
+{
+	struct thread *thread = transfer->thread;
+
+	if (!thread || transfer->goroutine.address)
+		return 0;
+	u64 read = thread->last_unsampled_response;
+	return thread->errand.request != request->id && read > request->read &&
+	       read > thread->last_blocked;
+}
+
 // Sets the request that a call is made for. `before` is the connection's previous call, or null.
 static __always_inline void assign_call(struct exchange *call, struct exchange *before,
 					struct connection *connection, struct transfer *transfer,
@@ -863,7 +894,7 @@ static __noinline void report_exchange(struct exchange *exchange, struct setting
 	u64 ns = (ended && !exchange->held_since ? ended : bpf_ktime_get_ns()) - exchange->began;
 	u64 size = __builtin_offsetof(struct exchange, head) + exchange->request.head_bytes;
 	u64 chance = ns < keep_ns ? ns * CERTAIN / keep_ns : CERTAIN;
-	bool involves_call = !is_front || exchange->last_call;
+	bool involves_call = !is_front || exchange->last_call || exchange->previous;
 
 	if (involves_call && chance < config->sampled_chance)
 		chance = config->sampled_chance;
@@ -928,10 +959,14 @@ static __always_inline bool begin_exchange(struct transfer *transfer, struct exc
 	} else {
 		struct inheritance *caller =
 			transfer->hop ? bpf_map_lookup_elem(&calls, &exchange->message_id) : 0;
+		struct exchange *ready = transfer->hop ? 0 : ready_request(transfer);
 
 		if (caller) {
 			exchange->draw = caller->draw;
 			exchange->flags = caller->flags;
+		} else if (ready) {
+			exchange->draw = ready->draw;
+			exchange->flags = ready->flags & SAMPLED;
 		}
 		if ((!before || before->flags & WRITE_BLOCKED) && is_full(sk, transfer->family))
 			exchange->flags |= BEHIND_BLOCKED;
@@ -986,9 +1021,13 @@ static __always_inline void begin_response(struct exchange *exchange, struct tra
 	if (!transfer->is_server) {
 		exchange->read = transfer->now;
 		bpf_map_delete_elem(&calls, &exchange->message_id);
+		if (transfer->thread && !(exchange->flags & SAMPLED))
+			transfer->thread->last_unsampled_response = transfer->now;
 		return;
 	}
 	exchange->previous = current_errand(transfer).call;
+	if (may_lack_call(exchange, transfer))
+		exchange->flags &= ~SAMPLED;
 	struct counters *counts = only_entry(&counters);
 	if (counts && exchange->hop == 0)
 		counts->responses++;

@@ -85,6 +85,8 @@ struct thread {
 	// How many errands the thread has taken since it was last idle or handed one over.
 	u32 new_errands;
 	u64 last_blocked;
+	// When the thread last read the response to a call that is not SAMPLED, or 0.
+	u64 last_unsampled_response;
 	struct errand errand;
 	struct wait wait;
 	struct slice slices[RESOLUTIONS];

@@ -403,6 +403,34 @@ def test_each_call_of_a_goroutine_belongs_to_its_request(tmp_path: Path) -> None
     assert calls == {TWO_CALLS: 20, FIVE_CALLS: 20}
 
 
+def test_requests_that_an_event_loop_reads_together_are_sampled_with_all_of_their_calls() -> None:
+    """The tracer links all four calls to the request that the loop has read last."""
+    with calling(*CALLERS, "loop") as server, tracing(server) as tracer, ExitStack() as stack:
+        clients = [stack.enter_context(server.connect(is_accepted=False)) for _ in range(4)]
+
+        def send_together(sampled_share: float) -> Counter[bool]:
+            """Return how many of the sampled exchanges are calls (True) and requests (False)."""
+            tracer.settings.keep_requests = tracer.settings.keep_others = 1e6
+            tracer.settings.sampled_share = sampled_share
+            tracer.apply_settings()
+            os.kill(server.pid, signal.SIGSTOP)
+            os.waitpid(server.pid, os.WUNTRACED)
+            for client in clients:
+                client.sendall(get("/calls/1"))
+            os.kill(server.pid, signal.SIGCONT)
+            for client in clients:
+                assert client.recv(len(RESPONSE), socket.MSG_WAITALL) == RESPONSE
+            while not is_at_rest(server.pid):
+                time.sleep(0.01)
+            own = (one for one in tracer.read().exchanges if one.pid == server.pid)
+            return Counter(one.is_call for one in own if one.is_sampled)
+
+        send_together(0.0)
+        counts = {(found[False], found[True]) for found in map(send_together, [0.5] * 25)}
+
+    assert counts == {(0, 0), (4, 4)}
+
+
 @with_both_hooks
 def test_each_call_of_an_event_loop_belongs_to_its_request(use_socket_hooks: bool) -> None:
     """The loop reads the responses to two calls before it acts on the first."""
