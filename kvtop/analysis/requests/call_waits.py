@@ -107,9 +107,10 @@ def waited_for_connection_of(
     ``request`` made no progress after ``since``, although the loop had idle time. Second,
     ``call`` was sent right after the response to ``ahead`` was read.
     """
-    if ahead.endpoint != call.endpoint or index.request_of(ahead) is request:
+    holder = index.request_of(ahead)
+    if ahead.endpoint != call.endpoint or holder is request:
         return False
-    if index.is_unlinked(request, ahead):
+    if holder is None and index.is_unlinked(request, ahead):
         return False  # That call may be the request's own after all.
     if ahead.read - since < MAX_REACTION_SECONDS:
         return False

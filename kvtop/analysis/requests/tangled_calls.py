@@ -17,12 +17,14 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import Counter, deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Sequence
 from operator import attrgetter, itemgetter
 
 from kvtop.model.events import ObservedExchange, ThreadInterval
 from kvtop.model.events.exchanges import MIN_SECONDS_TO_FOLLOW
 
+_Test = Callable[[ObservedExchange, ObservedExchange, ObservedExchange], bool]
+"""Whether a request (first) took a step (second) because of the response to a call (third)."""
 _MAX_READY = 64
 """The most ready requests and responses that are remembered. This bounds the work for each call."""
 
@@ -52,17 +54,33 @@ class TangledCalls:
         """For each request, the queued calls whose responses were read between the loop's last idle
         time and the answer, oldest first."""
         self._claimed: dict[int, ObservedExchange] = {}
+        self._by_id = {one.id: one for one in exchanges}
+        self._last_calls = {(one.previous, one.name) for one in exchanges if not one.is_call}
+        """The (call ID, route) of each response that an answer has followed."""
         self._replay(exchanges, idle)
         tangled = [one for one in exchanges if len(self._candidates.get(one.id, ())) > 1]
         if not tangled and not self._queued:
             return
         answered = [one for one in exchanges if not (one.is_call or one.is_unanswered)]
-        answered.sort(key=attrgetter("responded"))
+        # A request whose own call may be missing must not take that of another.
+        answered.sort(key=lambda one: (not one.has_all_calls, one.responded))
+        self._earliest = {one.id: one for one in answered}
+        """The earliest step that is known of each request: its answer, or one of its calls."""
         # Where both of the tracer's hints agree, they stand. That is the rule in Node.js and nginx.
-        steps = [self._claim_backward(one, one, needs_both_hints=True) for one in answered]
-        for request, step in zip(answered, steps, strict=True):
-            self._claim_backward(request, step, needs_both_hints=False)
-        self._assign_queued(answered, {one.id: one for one in exchanges})
+        for request in answered:
+            while self._claim(request, self._has_both_hints):
+                pass
+        # An answer is better evidence than a call, so each request gets its last call first.
+        for fits in (self._was_ready_for, self._has_queued_for):
+            for request in answered:
+                if self._earliest[request.id] is request:
+                    self._claim(request, fits)
+        for request in answered:
+            while self._claim(request, self._was_ready_for):
+                pass
+        for call in self._queued.values():
+            if (owner := self._claimed.get(call.id)) and self._may_own(owner, call):
+                self.owners[call.id] = owner
         self._assign(sorted(tangled, key=_sent_at))
 
     def _replay(
@@ -76,15 +94,16 @@ class TangledCalls:
             (_sent_at(one) if one.is_call else one.responded, False, one) for one in exchanges
         ]
         ready: dict[int, ObservedExchange] = {}
-        responses = deque[ObservedExchange](maxlen=_MAX_READY)
+        unhandled = deque[ObservedExchange](maxlen=_MAX_READY)
         of_queued = deque[ObservedExchange](maxlen=_MAX_READY)
-        queue_length, latest_time, latest_id, has_answered = 0, 0.0, 0, False
+        latest_time, latest_id, has_answered = 0.0, 0, False
         for time, is_read, exchange in sorted(steps, key=itemgetter(0)):
-            if _was_idle(idle, latest_time, time):
-                ready, queue_length, has_answered = {}, 0, False
-                responses.clear()
+            if was_idle := _was_idle(idle, latest_time, time):
+                ready, has_answered = {}, False
+                unhandled.clear()
                 of_queued.clear()
-            has_run_others = is_read and exchange.is_call and latest_id != exchange.id
+            follows_own_send = latest_id == exchange.id
+            has_run_others = is_read and exchange.is_call and not follows_own_send
             if has_run_others and not _was_idle(idle, exchange.began, time):
                 self._overrun.add(exchange.id)
             latest_time, latest_id = time, exchange.id
@@ -92,17 +111,19 @@ class TangledCalls:
                 woken = {exchange.id: exchange}
                 if exchange.is_call:
                     woken = self._candidates.get(exchange.id, {})
-                    responses.append(exchange)
+                latest = list((ready | woken if unhandled else woken).values())[-_MAX_READY:]
+                ready = {one.id: one for one in latest if one.ended >= time}
+                if follows_own_send and not was_idle:
+                    # A task that blocks the loop in a call goes on before the others.
+                    unhandled.appendleft(exchange)
+                    continue
+                unhandled.append(exchange)
                 if exchange.id in self._queued:
                     of_queued.append(exchange)
-                latest = list((ready | woken if queue_length else woken).values())[-_MAX_READY:]
-                ready = {one.id: one for one in latest if one.ended >= time}
-                queue_length += 1
                 continue
-            queue_length = max(0, queue_length - 1)
-            self._ready_responses[exchange.id] = tuple(responses)
-            if responses:
-                responses.popleft()
+            self._ready_responses[exchange.id] = tuple(one for one in unhandled if one.is_call)
+            if unhandled and (exchange.is_call or exchange.has_all_calls):
+                unhandled.popleft()
             if exchange.is_call:
                 self._candidates[exchange.id] = ready
                 if has_answered:
@@ -111,53 +132,46 @@ class TangledCalls:
                 has_answered = True
                 self._queued_before[exchange.id] = tuple(of_queued)
 
-    def _claim_backward(
-        self, request: ObservedExchange, step: ObservedExchange, needs_both_hints: bool
-    ) -> ObservedExchange:
-        """Give a request the calls that led up to ``step``: its answer, or one of its calls.
+    def _claim(self, request: ObservedExchange, fits: _Test) -> bool:
+        """Give a request the call that led to its earliest known step. Return whether one fits."""
+        step = self._earliest[request.id]
+        read = *self._ready_responses[step.id], *self._queued_before.get(step.id, ())
+        for call in read:
+            if call.id not in self._claimed and fits(request, step, call):
+                self._claimed[call.id], self._earliest[request.id] = request, call
+                return True
+        return False
 
-        Return the earliest step that is known then.
-        """
+    def _has_both_hints(
+        self, request: ObservedExchange, step: ObservedExchange, call: ObservedExchange
+    ) -> bool:
+        # A queued call inherits both hints from the call whose connection it takes over.
+        ends_other = step is not request and (call.id, request.name) in self._last_calls
+        has_hints = call.id == step.previous and call.parent == request.id
+        return has_hints and not ends_other and call in self._ready_responses[step.id]
 
-        def leads_to_step(call: ObservedExchange) -> bool:
-            is_previous = call.id == step.previous
-            if needs_both_hints:
-                return is_previous and call.parent == request.id
-            # A request that has queued for a connection was not ready, and so is no candidate.
-            has_queued = is_previous and step is request and request.read <= call.began
-            candidates = self._candidates.get(call.id, {})
-            if call.id in self._overrun and len({one.name for one in candidates.values()}) > 1:
-                return False
-            return has_queued or request.id in candidates
+    def _was_ready_for(
+        self, request: ObservedExchange, step: ObservedExchange, call: ObservedExchange
+    ) -> bool:
+        candidates = self._candidates.get(call.id, {})
+        if call.id in self._overrun and len({one.name for one in candidates.values()}) > 1:
+            return False
+        # A request that has queued for a connection was not ready, and so is no candidate.
+        has_queued = call.id == step.previous and step is request and request.read <= call.began
+        is_unhandled = call in self._ready_responses[step.id]
+        return is_unhandled and (has_queued or request.id in candidates)
 
-        while True:
-            free = (one for one in self._ready_responses[step.id] if one.id not in self._claimed)
-            if (call := next(filter(leads_to_step, free), None)) is None:
-                return step
-            self._claimed[call.id], step = request, call
+    def _has_queued_for(
+        self, request: ObservedExchange, _step: ObservedExchange, call: ObservedExchange
+    ) -> bool:
+        is_queued = call.id in self._queued and call.id not in self._overrun
+        return is_queued and self._may_own(request, call)
 
-    def _assign_queued(
-        self, answered: Sequence[ObservedExchange], by_id: Mapping[int, ObservedExchange]
-    ) -> None:
-        """Give each queued call to a request that is answered after its response.
-
-        A call is never taken from a request of another route.
-        """
-
-        def may_own(request: ObservedExchange, call: ObservedExchange) -> bool:
-            parent = by_id.get(call.parent)
-            is_free = parent is None or parent.ended < call.responded or parent.name == request.name
-            return is_free and request.read <= call.began
-
-        served = {request.id for request in self._claimed.values()}
-        for request in (one for one in answered if one.id not in served):
-            free = (one for one in self._queued_before[request.id] if one.id not in self._claimed)
-            fitting = (one for one in free if one.id not in self._overrun and may_own(request, one))
-            if call := next(fitting, None):
-                self._claimed[call.id] = request
-        for call in self._queued.values():
-            if (owner := self._claimed.get(call.id)) and may_own(owner, call):
-                self.owners[call.id] = owner
+    def _may_own(self, request: ObservedExchange, call: ObservedExchange) -> bool:
+        """Return whether a queued call may be a request's. It is never taken from another route."""
+        parent = self._by_id.get(call.parent)
+        is_free = parent is None or parent.ended < call.responded or parent.name == request.name
+        return is_free and request.read <= call.began
 
     def _assign(self, tangled: Sequence[ObservedExchange]) -> None:
         """Set `owners`. Requests of one route are alike, so they share the unclaimed calls."""

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import pytest
+
 from kvtop.analysis.requests.attribution import Attributor
+from kvtop.analysis.requests.stages import Phase, Request, total_duration
 from kvtop.model.events import (
     KernelState,
     ObservedExchange,
@@ -15,11 +18,12 @@ PID = 7
 STEP_SECONDS, IDLE_SECONDS = 0.0002, 0.02
 
 
-def calls_by_request(script: str) -> dict[str, list[str] | None]:
-    """Play an event loop's steps with the tracer's hints, and return the calls of each request.
+def play(script: str, incomplete=()) -> dict[str, Request]:
+    """Play an event loop's steps with the tracer's hints, and return the requests by name.
 
     A step is "idle", or read, answer, send or receive with a name. A name's letters are its route
-    or its callee, so a1 and a2 are two requests of one route. None stands for unknown calls.
+    or its callee, so a1 and a2 are two requests of one route. The calls of the ``incomplete``
+    requests were not sampled.
     """
     now, request, previous = 1.0, 0, 0
     exchanges, intervals = dict[str, ObservedExchange](), []
@@ -33,7 +37,9 @@ def calls_by_request(script: str) -> dict[str, list[str] | None]:
         fields = PID, PID, PID, *times, "10.0.0.5:80", name.rstrip("0123456789")
         match verb:
             case "read":
-                exchanges[name] = ObservedExchange(number, False, *fields)
+                exchanges[name] = ObservedExchange(
+                    number, False, *fields, has_all_calls=name not in incomplete
+                )
                 request, previous = number, 0
             case "send":
                 exchanges[name] = ObservedExchange(number, True, *fields, request, previous)
@@ -49,10 +55,52 @@ def calls_by_request(script: str) -> dict[str, list[str] | None]:
     batch = RequestObservations(
         now, tuple(ids.values()), tuple(exchanges.values()), tuple(intervals), ()
     )
+    return dict(zip(ids, Attributor(batch).requests(), strict=True))
+
+
+def calls_by_request(script: str, incomplete=()) -> dict[str, list[str] | None]:
+    """Return the calls of each request that `play` finds. None stands for unknown calls."""
     return {
         name: None if one.calls is None else [call.hops[0].request for call in one.calls]
-        for name, one in zip(ids, Attributor(batch).requests(), strict=True)
+        for name, one in play(script, incomplete).items()
     }
+
+
+def test_a_queued_call_waits_for_its_turn_although_a_request_is_read_just_before_it_is_sent():
+    found = play(
+        "read a1, send x1, idle, read a2, idle, receive x1, answer a1, read a3, send x2, idle,"
+        "receive x2, answer a2, send x3, idle, receive x3, answer a3"
+    )
+
+    turn = [stage for stage in found["a2"].stages if stage.phase is Phase.AWAITING_TURN]
+    assert total_duration(turn) == pytest.approx(IDLE_SECONDS, rel=0.1)
+
+
+def test_a_queued_call_goes_to_the_request_that_it_completes_and_not_to_the_next_callers():
+    found = calls_by_request(
+        "read a1, read a2, send x1, send x2, idle, read a3, read a4, idle,"
+        "receive x1, answer a1, receive x2, answer a2, read a5, send x3, send x4, idle,"
+        "receive x3, answer a3, receive x4, send x5, answer a4, idle, receive x5, answer a5"
+    )
+
+    assert list(found.values()) == [["x"]] * 5
+
+
+def test_the_call_of_a_new_request_does_not_use_up_the_response_of_an_earlier_one():
+    found = calls_by_request(
+        "read a1, read b, read nap, send x1, send y, idle, answer nap, idle, read a2, receive x1,"
+        "receive y, send x2, answer a1, answer b, idle, receive x2, answer a2"
+    )
+
+    assert found == {"a1": ["x"], "b": ["y"], "nap": [], "a2": ["x"]}
+
+
+def test_a_request_whose_call_was_not_sampled_does_not_take_that_of_another():
+    found = calls_by_request(
+        "read a1, read a2, send x, idle, receive x, answer a1, answer a2", incomplete={"a1"}
+    )
+
+    assert found == {"a1": None, "a2": ["x"]}
 
 
 def test_calls_that_have_queued_for_a_connection_go_to_one_request_each():
