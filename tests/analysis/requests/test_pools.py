@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from kvtop.analysis.requests.functions import FunctionFinder
 from kvtop.analysis.requests.routes import served_traffic
 from kvtop.model.events import KernelState, ServedRequests
+from kvtop.model.events.threads import with_range
 from kvtop.model.profile.executor_frames import QUEUED_JOB, RUNNING_JOB
 from kvtop.model.profile.frames import Frame
 from kvtop.model.profile.ring import SampleFilter
@@ -29,7 +30,7 @@ ANYIO = (
 )
 
 
-def async_server(per_second: dict[str, int]) -> Scenario:
+def async_server(per_second: dict[str, int], recorded_share: float = 1.0) -> Scenario:
     """Return an event loop whose requests each wait for one job, which computes in a worker."""
     scenario = Scenario().process(IN_EPOLL, RUNNING, cpu=0.4, **SERVER)
     for second in range(1, scenario.seconds + 1):
@@ -37,6 +38,8 @@ def async_server(per_second: dict[str, int]) -> Scenario:
             report = observed(name, [JOB], second - 1 + index / 2, time=second)
             wait, *others = report.intervals
             parked = replace(wait, state=KernelState.EVENTS)
+            since = wait.end - recorded_share * wait.seconds
+            others = [with_range(other, max(since, other.start), other.end) for other in others]
             scenario.event(replace(report, intervals=(parked, *others)))
         routes = (route(name, LATENCY, count) for name, count in per_second.items())
         scenario.event(ServedRequests(second, 1.0, 1.0, tuple(routes)))
@@ -111,7 +114,40 @@ def test_a_route_is_not_charged_with_the_jobs_of_another() -> None:
 
     assert table_of(scenario)[0] == (400, "waiting for a worker pool in count_facets (shop.py:9)")
     assert "resize" not in str(table_of(scenario))
-    assert table_of(scenario, "GET /avatar") == [(400, "on CPU in run_query (shop.py:2)")]
+    assert table_of(scenario, "GET /avatar") == [
+        (400, "waiting for a worker pool"),
+        (400, "the worker is on CPU in run_query (shop.py:2)"),
+    ]
+
+
+def test_beside_a_second_route_the_wait_is_divided_among_the_callees_of_the_handler() -> None:
+    scenario = async_server({ITEMS: 8, "GET /avatar": 2}).tasks(0.8, *AVATAR, QUEUED_JOB)
+    scenario.tasks(1.6, *FACETS, RUNNING_JOB).tasks(1.6, *PAGE, RUNNING_JOB)
+
+    (total, title), *parts = table_of(scenario)
+
+    assert (total, title.partition(";")[0]) == (400, "waiting for a worker pool")
+    assert sorted(parts) == [(200, "count_facets (shop.py:9)"), (200, "load_page (shop.py:12)")]
+    assert dict(served_traffic(scenario.state).routes[1].time_shares) == {"waiting": 1.0}
+
+
+@pytest.mark.parametrize(("tasks", "milliseconds"), [(2.0, 400), (1.5, 300), (1.0, 200)])
+def test_unattributed_time_goes_to_the_pool_only_as_far_as_tasks_wait_for_it(
+    tasks: float, milliseconds: int
+) -> None:
+    scenario = async_server({ITEMS: 5}, recorded_share=0.5).tasks(tasks, *FACETS, RUNNING_JOB)
+
+    lines = table_of(scenario)
+
+    assert (milliseconds, "waiting for a worker pool in query (shop.py:5)") in lines
+
+
+def test_a_route_that_may_only_sleep_is_not_said_to_wait_for_the_pool() -> None:
+    scenario = async_server({ITEMS: 8, "GET /nap": 2}).tasks(3.2, *FACETS, RUNNING_JOB)
+    scenario.tasks(0.8, AIOHTTP, app("nap", 40), stdlib("sleep", "asyncio/tasks.py"))
+
+    assert table_of(scenario, "GET /nap") == [(400, "not attributed")]
+    assert table_of(scenario)[0][1].startswith("waiting for a worker pool")
 
 
 def test_a_background_tasks_jobs_are_not_the_routes() -> None:
