@@ -105,16 +105,18 @@ def waited_for_connection_of(
 
     In an event loop, such a wait makes no system call, so it is inferred from two signs. First,
     ``request`` made no progress after ``since``, although the loop had idle time. Second,
-    ``call`` was sent right after the response to ``ahead`` was read.
+    ``call`` was sent after the response to ``ahead`` was read, before the loop was idle again.
     """
     holder = index.request_of(ahead)
     if ahead.endpoint != call.endpoint or holder is request:
         return False
     if holder is None and index.is_unlinked(request, ahead):
         return False  # That call may be the request's own after all.
+    if holder is not None and holder.read > since + MAX_REACTION_SECONDS:
+        return False  # In a queue, a request that came later would not be ahead.
     if ahead.read - since < MAX_REACTION_SECONDS:
         return False
-    if (call.connecting or call.began) - ahead.read > MAX_REACTION_SECONDS:
+    if index.idles_after(ahead, until=call.connecting or call.began):
         return False
     intervals = index.intervals(call.first_thread, since, ahead.read)
     idle = sum(interval.seconds for interval in intervals if interval.awaits_events)

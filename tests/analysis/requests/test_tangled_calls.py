@@ -76,6 +76,16 @@ def test_a_queued_call_waits_for_its_turn_although_a_request_is_read_just_before
     assert total_duration(turn) == pytest.approx(IDLE_SECONDS, rel=0.1)
 
 
+def test_a_request_that_a_later_one_has_overtaken_did_not_queue_for_a_connection():
+    found = play(
+        "read nap, idle, read a, send x1, idle, receive x1, answer a, send x2, idle, receive x2,"
+        "answer nap"
+    )
+
+    assert len(found["nap"].calls) == 1
+    assert Phase.AWAITING_TURN not in {stage.phase for stage in found["nap"].stages}
+
+
 def test_a_queued_call_goes_to_the_request_that_it_completes_and_not_to_the_next_callers():
     found = calls_by_request(
         "read a1, read a2, send x1, send x2, idle, read a3, read a4, idle,"
