@@ -18,7 +18,8 @@ import threading
 import time
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence, Set
+from collections.abc import Callable, Iterable, Iterator, Sequence, Set
+from contextlib import contextmanager
 from math import inf
 from operator import attrgetter
 
@@ -26,7 +27,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from kvtop.linux.listeners import ListeningSocket
-from kvtop.linux.process_owner import ROOT, Owner, owner_of, privileges_of, user_of
+from kvtop.linux.process_owner import ROOT, Owner, Privileges, owner_of, privileges_of, user_of
 from kvtop.linux.procfs import process_exists, process_of, read_stat
 from kvtop.model.events import (
     UNIX_SOCKET,
@@ -252,6 +253,7 @@ class ForeignProcesses:
         self._known = BoundedDict[int, _Descendant](_MAX_REMEMBERED)
         self._pid_of_thread = BoundedDict[int, int](_MAX_REMEMBERED)
         self._foreign_tickets = BoundedDict[int, None](_MAX_REMEMBERED)
+        self._ask_kernel: Callable[[int], Privileges | None] | None = None
         self.select(selected)
 
     def select(self, pids: Iterable[int]) -> None:
@@ -263,6 +265,19 @@ class ForeignProcesses:
                     self._own_users |= privileges.uids | {user_of(pid) or ROOT}
                     self._has_selected_root |= ROOT in privileges.uids
                     self._has_selected_elevated |= privileges.is_elevated
+
+    @contextmanager
+    def asking_kernel(self, ask: Callable[[int], Privileges | None]) -> Iterator[None]:
+        """During the block, also judge each process by what BPF has stored about it.
+
+        BPF knows of an exec or an exit at once, so no source can report a process's data earlier.
+        """
+        self._ask_kernel = ask
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._ask_kernel = None
 
     def note_user(self, pid: int, user: int) -> None:
         """Remember the real user that the kernel has reported for a process."""
@@ -329,12 +344,16 @@ class ForeignProcesses:
 
     def _look_up(self, pid: int, is_ancestor: bool = False) -> _Descendant:
         process, now = self._known.use(pid, _Descendant), time.monotonic()
+        in_kernel = self._ask_kernel(pid) if self._ask_kernel is not None and pid > 0 else None
+        if in_kernel is not None and in_kernel.is_elevated and not self._has_selected_elevated:
+            process.has_been_elevated = True
         # Root can switch to another user at any time. Others need an exec, which is announced.
         may_be_cached = is_ancestor or ROOT not in process.uids
         if may_be_cached and now - process.read_at < RECHECK_SECONDS:
             return process
         process.read_at = now
         if (privileges := privileges_of(pid)) is None or (stat := read_stat(pid)) is None:
+            process.uids = process.uids if in_kernel is None else in_kernel.uids
             return process
         if process.started not in (None, stat.started):  # The PID has been reused.
             process = self._known[pid] = _Descendant(read_at=now)

@@ -5,18 +5,21 @@ from __future__ import annotations
 import os
 import shutil
 import struct
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
+from kvtop.linux.credentials import CAP_DAC_OVERRIDE
 from tests.collectors.helpers import KVTOP, kvtop, processes, send_line, until
-from tests.environment import needs_perf, needs_tool
+from tests.environment import needs_bpf, needs_perf, needs_tool
 from tests.security.attacker import ATTACKER, Sandbox
 from tests.security.targets import compile_c, recorded_text
 from tests.security.test_followed_servers import text_so_far
 
 pytestmark = [pytest.mark.live, needs_perf, needs_tool("setpriv")]
 
+NET_BIND_SERVICE = 1 << 10
 PROGRAM = """
 #include <stdlib.h>
 #include <sys/wait.h>
@@ -53,8 +56,8 @@ def names_in(text: str) -> set[str]:
     return {name for name in ("own", "other") if f"work_of_{name}" in text}
 
 
-def names_in_run(script: str) -> set[str]:
-    kvtop("--once", "--record", "root/run.kvtop", "--", "sh", "-c", script, check=True)
+def names_in_run(script: str, *options: str) -> set[str]:
+    kvtop("--once", *options, "--record", "root/run.kvtop", "--", "sh", "-c", script, check=True)
     return names_in(recorded_text(Path("root/run.kvtop")))
 
 
@@ -89,9 +92,7 @@ def test_the_user_that_the_command_itself_becomes_is_kept() -> None:
 
 
 def test_a_server_that_may_bind_low_ports_is_kept() -> None:
-    revision_2_and_effective, net_bind_service = 0x02000001, 1 << 10  # struct vfs_cap_data
-    capabilities = struct.pack("<II12x", revision_2_and_effective, net_bind_service)
-    os.setxattr("own", "security.capability", capabilities)
+    give_capability(Path("own"), NET_BIND_SERVICE)
 
     assert names_in_run(as_user(ATTACKER, "./own 1.5; true")) == {"own"}
 
@@ -113,3 +114,70 @@ async def test_a_child_that_gains_privileges_is_left_out_of_an_attached_program(
 
     assert names_in(text_so_far(recording)) == {"own"}
     assert b"gain privileges" in b" ".join(report.split())
+
+
+WAITS_FOR_FILE = """
+#include <fcntl.h>
+#include <unistd.h>
+int main(void) {
+    int file = open("root/private_ledger", O_CREAT | O_WRONLY, 0600);
+    for (int i = 0; i < 20; i++) write(file, "x", 1), fsync(file);
+}
+"""
+
+
+def make_setuid(program: Path) -> None:
+    os.chown(program, 0, ATTACKER)
+    program.chmod(0o4750)
+
+
+def make_setgid(program: Path) -> None:
+    os.chown(program, ATTACKER, 0)
+    program.chmod(0o2750)
+    Path("root").chmod(0o770)
+
+
+def give_capability(program: Path, capability: int = CAP_DAC_OVERRIDE) -> None:
+    revision_2_and_effective = 0x02000001  # struct vfs_cap_data
+    attribute = struct.pack("<II12x", revision_2_and_effective, capability)
+    os.setxattr(program, "security.capability", attribute)
+
+
+def details_of_brief_child(script: str) -> set[str]:
+    names_in_run(script)
+    text = recorded_text(Path("root/run.kvtop"))
+    return {detail for detail in ("--its-option", "private_ledger") if detail in text}
+
+
+BRIEF_RUNS = "for _ in $(seq 20); do ./brief --its-option; sleep 0.05; done"
+
+
+@needs_bpf
+@pytest.mark.parametrize("elevate", [make_setuid, make_setgid, give_capability])
+def test_a_brief_child_that_gains_privileges_leaves_no_details(
+    sandbox: Sandbox, elevate: Callable[[Path], None]
+) -> None:
+    elevate(compile_c(WAITS_FOR_FILE, sandbox.directory / "brief"))
+
+    assert details_of_brief_child(as_user(ATTACKER, BRIEF_RUNS)) == set()
+    assert Path("root/private_ledger").exists()
+
+
+@needs_bpf
+def test_a_brief_child_of_a_second_user_is_left_out() -> None:
+    first, second = as_user(ATTACKER, "./own 1.5"), as_user(ATTACKER + 1, "./other 0.02")
+
+    assert names_in_run(f"{first}; for _ in $(seq 40); do {second}; done") == {"own"}
+
+
+@needs_bpf
+def test_a_brief_child_of_the_owner_keeps_its_details(sandbox: Sandbox) -> None:
+    compile_c(WAITS_FOR_FILE, sandbox.directory / "brief")
+
+    assert "--its-option" in details_of_brief_child(as_user(ATTACKER, BRIEF_RUNS))
+
+
+def test_perf_alone_shows_that_a_brief_child_has_gained_privileges() -> None:
+    runs = "./own 0.5; for _ in $(seq 40); do ./setuid 0.02; done"
+
+    assert names_in_run(as_user(ATTACKER, runs), "--no-bpf") == {"own"}

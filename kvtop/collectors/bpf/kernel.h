@@ -129,6 +129,16 @@ struct list_head {
 struct sched_entity {
 	u64 sum_exec_runtime;
 };
+struct cred {
+	struct {
+		u32 val;
+	} uid, gid, euid, egid;
+	struct {
+	} cap_permitted;  // 64 bits, whose type depends on the kernel's version
+};
+struct linux_binprm {
+	unsigned int secureexec : 1;
+};
 struct task_struct {
 	struct thread_info thread_info;
 	int pid, tgid, exit_code, on_cpu;
@@ -141,6 +151,7 @@ struct task_struct {
 	struct list_head children, sibling;
 	struct task_struct *group_leader, *real_parent;
 	struct pid *thread_pid;
+	const struct cred *cred;
 	struct files_struct *files;
 	struct signal_struct *signal;
 };

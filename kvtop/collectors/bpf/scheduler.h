@@ -193,6 +193,39 @@ static __always_inline void describe_life_event(struct life_event *event, enum r
 	event->gid = ids >> 32;
 }
 
+// The real user of each watched process, and the flag HAS_GAINED_ACCESS. An entry outlasts its
+// process, so that user space can judge a brief child whenever any source reports its data.
+MAP(privileges, LRU_HASH, 16384, u32, u64);
+#define HAS_GAINED_ACCESS (1ull << 32)
+// CAP_NET_BIND_SERVICE, CAP_IPC_LOCK, CAP_SYS_NICE and CAP_SYS_RESOURCE.
+#define CAPABILITIES_WITHOUT_ACCESS (1ull << 10 | 1ull << 14 | 1ull << 23 | 1ull << 24)
+
+// Stores the current user for a process. It keeps the flag of `flag_from`: itself, or its parent.
+static __always_inline void note_privileges(u32 pid, u32 flag_from, bool gains_access)
+{
+	u64 *earlier = bpf_map_lookup_elem(&privileges, &flag_from);
+	u64 entry = (u32)bpf_get_current_uid_gid();
+
+	if (gains_access || (earlier && *earlier & HAS_GAINED_ACCESS))
+		entry |= HAS_GAINED_ACCESS;
+	bpf_map_update_elem(&privileges, &pid, &entry, BPF_ANY);
+}
+
+// Returns whether an ordinary user has just executed a program that may read more than that user.
+// It mirrors `has_gained_access` in ../../linux/credentials.py.
+static __always_inline bool has_gained_access(struct task_struct *task, struct linux_binprm *program)
+{
+	const struct cred *cred = task->cred;
+	u64 permitted;
+
+	if (!BPF_CORE_READ_BITFIELD_PROBED(program, secureexec) || !cred->uid.val)
+		return 0;
+	if (cred->uid.val != cred->euid.val || cred->gid.val != cred->egid.val)
+		return 1;
+	bpf_core_read(&permitted, sizeof(permitted), &cred->cap_permitted);
+	return permitted & ~CAPABILITIES_WITHOUT_ACCESS;
+}
+
 SEC("tp_btf/sched_process_fork")
 int forked(u64 *context)
 {
@@ -206,6 +239,8 @@ int forked(u64 *context)
 	if (!parent_hop || !child || (*parent_hop == LAUNCHER && child == parent))
 		return 0;
 	u32 hop = *parent_hop == LAUNCHER ? 0 : *parent_hop;
+	if (child != parent)
+		note_privileges(child, parent, 0);
 	if (child != parent && bpf_map_update_elem(&watched, &child, &hop, BPF_ANY))
 		return 0;
 	struct thread *thread = start_tracing(task, config);
@@ -234,6 +269,7 @@ int executed(u64 *context)
 	u32 *hop = bpf_map_lookup_elem(&watched, &pid);
 	if (!hop)
 		return 0;
+	note_privileges(pid, pid, has_gained_access(task, (void *)context[2]));
 	u64 now = bpf_ktime_get_ns();
 	struct thread *thread = bpf_task_storage_get(&threads, task, 0, 0);
 	if (*hop == LAUNCHER && (thread = start_tracing(task, config))) {
@@ -273,7 +309,8 @@ int exited(u64 *context)
 	if (group->live.counter == 0) {
 		u32 pid = pid_of(task, config);
 
-		bpf_map_delete_elem(&watched, &pid);
+		if (!bpf_map_delete_elem(&watched, &pid))
+			note_privileges(pid, pid, 0);
 	}
 	struct thread *thread = bpf_task_storage_get(&threads, task, 0, 0);
 	if (!thread)

@@ -32,6 +32,7 @@ from kvtop.collectors.scheduler.records import (
     split_listing,
 )
 from kvtop.linux.libbpf import BpfObject
+from kvtop.linux.process_owner import Privileges
 
 _SCHEDULER_HOOKS = ("switched", "waking")
 _LISTING = "list_threads"
@@ -137,6 +138,7 @@ class Tracer:
         self._counters = bpf.map("counters", _COUNTERS.size * bpf.possible_cpus)
         self._watched = bpf.map("watched", _U32.size)
         self._short_responses = bpf.map("short_responses", _U32.size)
+        self._privileges = bpf.map("privileges", _U64.size)
         self._connects = bpf.map("connects", connects.COUNTS.size)
         try:
             bpf.open_ring("records")
@@ -356,6 +358,16 @@ class Tracer:
         reading.cut_short += streams.cut_short
         reading.frames_cpu_seconds = time.thread_time() - started
         return streams.exchanges
+
+    def privileges_of(self, pid: int) -> Privileges | None:
+        """Return what the kernel last saw of a watched process, even if it has exited, or None.
+
+        Any thread may call this, but only one at a time.
+        """
+        if (entry := self._privileges.get(_U32.pack(pid))) is None:
+            return None
+        has_gained_access, user = divmod(_U64.unpack(entry)[0], 1 << 32)
+        return Privileges(frozenset((user,)), is_elevated=bool(has_gained_access))
 
     def take_connects(self) -> list[connects.Connects]:
         """Return the attempts to open connections since the previous call."""

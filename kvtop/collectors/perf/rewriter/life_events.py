@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import struct
+from math import inf
 from time import thread_time
 
 from kvtop.collectors.perf import pipe
@@ -33,8 +34,8 @@ _SECONDS_TO_KEEP_STATUS = 3.0
 for the PID to be reused.
 """
 _TASK_IDS = struct.Struct("=8xI4xII")  # FORK and EXIT: PID, TID, the parent's TID
-_COMM_IDS = struct.Struct("=8xII")  # PID, TID
-_RECORD_TYPES = pipe.FORK, pipe.COMM, pipe.EXIT
+_COMM_IDS = struct.Struct("=8xII")  # COMM and MMAP2: PID, TID
+_RECORD_TYPES = pipe.FORK, pipe.COMM, pipe.EXIT, pipe.MMAP2
 
 
 class LifeEvents:
@@ -46,7 +47,8 @@ class LifeEvents:
         self._second = self._starts = self._renames = 0
         self._cpu_seconds_of_commands = 0.0
         self._left_out: set[int] = set()
-        self._exited = BoundedDict[int, None](_MAX_REMEMBERED)
+        self._exited = BoundedDict[int, float](_MAX_REMEMBERED)
+        """The time of each recent EXIT record, keyed by TID."""
         self._failed_exits = FailedExits()
         self._failed_exits.open()
         self._wait_statuses: dict[int, tuple[int, float]] = {}
@@ -82,10 +84,12 @@ class LifeEvents:
             self._cpu_seconds_of_commands = 0.0
         if record.type == pipe.COMM:
             return self._rename(record, time)
+        if record.type == pipe.MMAP2:
+            return self._elevation(record, time)
         pid, tid, parent = _TASK_IDS.unpack_from(record.data)
         self._exited.pop(tid, None)
         if record.type == pipe.EXIT:
-            self._exited[tid] = None
+            self._exited[tid] = time
             if tid in self._left_out:
                 self._left_out.remove(tid)
                 return None
@@ -100,15 +104,25 @@ class LifeEvents:
 
     def _rename(self, record: Record, time: float) -> ThreadRename | None:
         pid, tid = _COMM_IDS.unpack_from(record.data)
-        # The kernel ends a process's own perf events when it gains privileges, as if it had exited.
-        is_elevated = bool(record.misc & pipe.MISC_EXEC) and tid in self._exited
         self._exited.pop(tid, None)
-        if not is_elevated and (tid in self._left_out or self._renames >= _MAX_RENAMES_PER_SECOND):
+        if tid in self._left_out or self._renames >= _MAX_RENAMES_PER_SECOND:
             return None
         self._renames += 1
         self._names.take(record)
         command = self._command(pid) if record.misc & pipe.MISC_EXEC else ""
-        return ThreadRename(time, pid, tid, self._names.name(pid, tid), command, is_elevated)
+        return ThreadRename(time, pid, tid, self._names.name(pid, tid), command)
+
+    def _elevation(self, mapping: Record, time: float) -> ThreadRename | None:
+        """Return an event if a mapping shows that its process has just gained privileges.
+
+        In such an exec, the kernel ends the process's own perf events as if it had exited. That
+        happens after the COMM record, and before the program is mapped.
+        """
+        pid, tid = _COMM_IDS.unpack_from(mapping.data)
+        if time < self._exited.get(tid, inf):
+            return None
+        del self._exited[tid]
+        return ThreadRename(time, pid, tid, self._names.name(pid, tid), gains_privileges=True)
 
     def _command(self, pid: int) -> str:
         if self._cpu_seconds_of_commands > _MAX_CPU_SHARE_OF_COMMANDS:
