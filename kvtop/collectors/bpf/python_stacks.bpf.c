@@ -35,7 +35,7 @@
 #define MAX_LINE_TABLE_BYTES (24 << 10)
 // Once a sample has copied this much of code objects, it leaves the rest to later samples.
 #define MAX_COPIED_BYTES_PER_SAMPLE (128 << 10)
-#define HASHED_WORDS_OF_STRING 4
+#define MAX_HASHED_WORDS (MAX_FILE_LENGTH * 4 / 8)
 
 #define POINTER_TAG_BITS 3
 #define FIRST_OWNER_WITHOUT_CODE 3
@@ -104,7 +104,7 @@ struct met_code {
 // value through the loops.
 struct walk {
 	u64 interpreter, thread_state, frame, steps;
-	u64 user, copied_bytes, file_address, file_hash;
+	u64 user, copied_bytes, file_address, file_hash, text_hash;
 	// The rate limiter's state: when the time of this CPU's earlier walks will be paid off.
 	u64 paid_at;
 	struct met_code met[SLOTS_OF_WALK];
@@ -113,6 +113,7 @@ struct walk {
 	struct string name, file;
 	char frame_bytes[MAX_HEADER_BYTES + 9], code_bytes[MAX_HEADER_BYTES + 9];
 	char string_bytes[MAX_HEADER_BYTES + 9];
+	u64 text[MAX_HASHED_WORDS + 1];
 	struct stack_header header;
 	u64 frames[MAX_FRAMES];
 };
@@ -177,12 +178,21 @@ static __always_inline u64 mixed(u64 hash, u64 value)
 
 // ---- Code objects ------------------------------------------------------------------------------
 
-// Locates the characters of a string, and returns a hash of its size and its last characters.
+static long hash_word(u32 index, struct reader *reader)
+{
+	struct walk *walk = reader->walk;
+
+	walk->text_hash = mixed(walk->text_hash, walk->text[at_most(index, MAX_HASHED_WORDS)]);
+	return 0;
+}
+
+// Locates the characters of a string, and returns a hash of its size and of all characters that
+// may be reported. Forks put their strings at the same addresses, and paths often end alike.
 static __noinline u64 find_string(struct reader *reader, u64 address, struct string *string)
 {
 	struct layout *layout = &reader->process->layout;
 	char *header = reader->walk->string_bytes;
-	u64 tail[HASHED_WORDS_OF_STRING] = {}, hash = 0;
+	u64 *text = reader->walk->text;
 
 	string->length = 0;
 	if (!read_header(header, layout->string_ascii_data, address))
@@ -195,12 +205,13 @@ static __noinline u64 find_string(struct reader *reader, u64 address, struct str
 	else if (bits_at(header, layout->string_ascii_bit) & 1)
 		string->data = address + layout->string_ascii_data;
 
-	u64 bytes = (u64)string->length * string->width, hashed = at_most(bytes, sizeof(tail));
-	bpf_probe_read_user(tail, hashed, (void *)(string->data + bytes - hashed));
-	hash = mixed(hash, bytes);
-	for (int index = 0; index < HASHED_WORDS_OF_STRING; index++)
-		hash = mixed(hash, tail[index]);
-	return hash;
+	u64 bytes = (u64)string->length * string->width;
+	u64 hashed = at_most(bytes, 8 * MAX_HASHED_WORDS);
+	text[hashed / 8] = 0;  // The string may end within this word.
+	bpf_probe_read_user(text, hashed, (void *)string->data);
+	reader->walk->text_hash = mixed(0, bytes);
+	bpf_loop(hashed / 8 + 1, hash_word, reader, 0);
+	return reader->walk->text_hash;
 }
 
 // Returns the number of bytes copied. A page that is not in memory cannot be read here.

@@ -321,3 +321,19 @@ forge()
         stacks = await profiler.stacks_with(lambda stack: functions(stack).count("forge") > 1)
 
     assert {functions(stack)[0] for stack in stacks} == {"[truncated]"}
+
+
+async def test_forks_that_load_files_with_the_same_ending_keep_their_own_paths() -> None:
+    paths = [f"/srv/{name}/venv/lib/site-packages/application/views.py" for name in ("one", "two")]
+    code = f"""import ctypes
+is_fork = os.fork() == 0
+ctypes.CDLL(None).prctl(1, 9)  # PR_SET_PDEATHSIG
+exec(compile("def handle():\\n while True: pass", {paths}[is_fork], "exec"))
+handle()
+"""
+    async with profiling(code) as profiler:
+        stacks = await profiler.stacks_with(is_in("handle"), count=200)
+
+    assert {frame.file for stack in stacks for frame in stack if frame.symbol == "handle"} == {
+        *paths
+    }
