@@ -20,6 +20,7 @@ EXEMPT = {
     "util/process.py": "/proc/self/task/TID/comm",
     "linux/reaper.py": "its own name and command line in /proc",
     "linux/scheduling.py": "/proc/PID/autogroup",
+    "linux/open_broker_worker.py": "the result of a stat call, into the memory of perf script",
     "cli/streams.py": "/dev/null and the standard streams",
     "collectors/perf/annotate/perf_data.py": "a private temporary directory",
     "symbols/dwarf/helper.py": "its own oom_score_adj in /proc",
