@@ -106,7 +106,7 @@ def traced_actions(trace: str, pid: int, thread_ids: str) -> dict[str, bool]:
     """Return whether a trace has each of the table's actions. ``thread_ids`` is a regex."""
     patterns = {
         "Reads its memory": rf'process_vm_readv\({pid},|"/proc/({thread_ids})/mem", O_RDONLY',
-        "Writes its memory": r'process_vm_writev\(|/mem", O_(RDWR|WRONLY)',
+        "Writes its memory": rf'process_vm_writev\(|/({thread_ids})/mem", O_(RDWR|WRONLY)',
         "Uses ptrace": r"\bptrace\(",
         "Sends a signal": rf"(kill|sigqueueinfo)\(-?({thread_ids}),|_send_signal\(\d+</proc/{pid}>",
         "Connects to it": r"\bconnect\((?!.*nscd)",
