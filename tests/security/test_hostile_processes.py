@@ -156,13 +156,15 @@ async def test_a_stopped_python_sampler_does_not_outlive_kvtop(sandbox: Sandbox)
             sampler.kill()
 
 
-def blocked_children(pid: int) -> list[psutil.Process]:
-    blocked = []
-    for child in psutil.Process(pid).children():
+def is_perf_blocked_on_fuse(pid: int) -> bool:
+    """Return whether a perf of kvtop waits for a FUSE mount, itself or through the gateway."""
+    of_perf = of_all = ""
+    for child in psutil.Process(pid).children(recursive=True):
         with suppress(psutil.NoSuchProcess):
-            if child.name() == "perf" and "fuse" in procfs.proc_text(f"{child.pid}/wchan"):
-                blocked.append(child)
-    return blocked
+            channel = procfs.proc_text(f"{child.pid}/wchan")
+            of_perf += channel if child.name() == "perf" else ""
+            of_all += channel
+    return "fuse" in of_perf or ("seccomp" in of_perf and "fuse" in of_all)
 
 
 def start_in_directory(sandbox: Sandbox) -> tuple[int, Path]:
@@ -180,11 +182,12 @@ async def test_perf_on_a_dead_mount_does_not_outlive_kvtop(sandbox: Sandbox) -> 
     pid, directory = start_in_directory(sandbox)
     with dead_mount(directory):
         parent = sandbox.start(*KVTOP, "--once", "--duration", "60", str(pid), user=0, group=0)
-        perf, *_ = await until(lambda: blocked_children(parent.pid))
+        await until(lambda: is_perf_blocked_on_fuse(parent.pid))
+        children = psutil.Process(parent.pid).children(recursive=True)
 
         parent.kill()
 
-        await until(lambda: not procfs.process_exists(perf.pid))
+        await until(lambda: not any(procfs.process_exists(child.pid) for child in children))
 
 
 @needs_perf
