@@ -13,6 +13,7 @@ from typing import Any
 
 from msgspec import Struct
 
+from kvtop.commands.store.bench.hook import MetadataHook
 from kvtop.linux.procfs import cpu_seconds_with_children, descendants
 from kvtop.linux.scheduling import idle_cpu_seconds
 
@@ -22,24 +23,13 @@ _MIN_ADDED_SHARE_OF_OTHERS = 0.1
 the kernel's work for the benchmark, vary less."""
 
 
-class HostLoadHook:
+class HostLoadHook(MetadataHook):
     """A pyperf hook that stores the share (0..1) of the CPUs that other programs have used."""
 
     name = "host_load"
 
     def __init__(self) -> None:
         self._started_at, self._seconds_before = time.monotonic(), _idle_and_own_cpu_seconds()
-
-    @classmethod
-    def load(cls) -> type[HostLoadHook]:
-        """Return the hook's class, as the entry point of an installed hook would."""
-        return cls
-
-    def __enter__(self) -> None:
-        pass
-
-    def __exit__(self, *exception: object) -> None:
-        pass
 
     def teardown(self, metadata: dict[str, object]) -> None:
         """Store the share in a run's metadata. It includes the time that a hypervisor has taken."""
@@ -55,7 +45,7 @@ def _idle_and_own_cpu_seconds() -> float:
     return idle + sum(cpu_seconds_with_children(pid, user_only=False) for pid in family)
 
 
-class HostLoad(Struct, frozen=True):
+class BenchmarkLoad(Struct, frozen=True):
     """How busy the host was during all runs of one benchmark. None stands for an unknown value."""
 
     share_of_others: float | None
@@ -63,7 +53,7 @@ class HostLoad(Struct, frozen=True):
     runnable_per_cpu: float | None
     """The median number of runnable threads per CPU, which pyperf reads once after each run."""
 
-    def is_busier_than(self, other: HostLoad) -> bool:
+    def is_busier_than(self, other: BenchmarkLoad) -> bool:
         """Return whether this host was clearly busier, by the best figure that both sides have."""
         for own, others in (
             (self.share_of_others, other.share_of_others),
@@ -74,7 +64,7 @@ class HostLoad(Struct, frozen=True):
         return False
 
 
-def stored_host_load(metadata_of_runs: Iterable[Mapping[str, Any]]) -> HostLoad:
+def stored_host_load(metadata_of_runs: Iterable[Mapping[str, Any]]) -> BenchmarkLoad:
     """Return the load of all runs together."""
     shares, runnable = [], []
     for metadata in metadata_of_runs:
@@ -82,4 +72,4 @@ def stored_host_load(metadata_of_runs: Iterable[Mapping[str, Any]]) -> HostLoad:
             shares.append(float(metadata[METADATA_KEY]))
         if "runnable_threads" in metadata and metadata.get("cpu_count"):
             runnable.append(metadata["runnable_threads"] / metadata["cpu_count"])
-    return HostLoad(fmean(shares) if shares else None, median(runnable) if runnable else None)
+    return BenchmarkLoad(fmean(shares) if shares else None, median(runnable) if runnable else None)

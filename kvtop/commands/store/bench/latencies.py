@@ -10,12 +10,13 @@ import json
 from collections.abc import Iterable, Mapping
 from typing import Any, ClassVar
 
+from kvtop.commands.store.bench.hook import MetadataHook
 from kvtop.util.histogram import Histogram
 
 _METADATA_KEY = "kvtop_latencies"
 
 
-class LatencyHook:
+class LatencyHook(MetadataHook):
     """A pyperf hook. pyperf creates one for the warm-up, and another for the measured batches."""
 
     name = "latencies"
@@ -24,17 +25,6 @@ class LatencyHook:
 
     def __init__(self) -> None:
         LatencyHook.histogram = Histogram()
-
-    @classmethod
-    def load(cls) -> type[LatencyHook]:
-        """Return the hook's class, as the entry point of an installed hook would."""
-        return cls
-
-    def __enter__(self) -> None:
-        pass
-
-    def __exit__(self, *exception: object) -> None:
-        pass
 
     def teardown(self, metadata: dict[str, object]) -> None:
         """Store the latencies in a run's metadata, in place of those of the warm-up."""

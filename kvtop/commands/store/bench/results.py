@@ -13,7 +13,7 @@ import pyperf  # type: ignore[import-untyped]
 from msgspec import Struct
 
 from kvtop.cli.gate_status import GateStatus, hidden_change, overall_status
-from kvtop.commands.store.bench.host_load import HostLoad, stored_host_load
+from kvtop.commands.store.bench.host_load import BenchmarkLoad, stored_host_load
 from kvtop.commands.store.bench.latencies import stored_latencies
 from kvtop.config.settings import UsageError
 from kvtop.model.profile.statistics import (
@@ -43,7 +43,7 @@ class BenchmarkResult(Struct, frozen=True):
     p99: float | None
     """The 99th percentile of the latency in seconds, or None if latencies were not measured."""
     environment: Mapping[str, object]
-    host_load: HostLoad
+    host_load: BenchmarkLoad
 
 
 Results = Mapping[str, BenchmarkResult]
