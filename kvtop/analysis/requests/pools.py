@@ -115,7 +115,7 @@ class PoolTime:
         """
         if not self._jobs:
             return set()
-        table, in_pool = self._state.table, sum(task.task_count for task in self._jobs)
+        table = self._state.table
         roots = {_root(table, task) for task in self._jobs}
         elsewhere = sum(
             task.task_count
@@ -126,8 +126,9 @@ class PoolTime:
 
         def is_doubtful(route: str) -> bool:
             own = self._concurrency.get(route, 0.0)
-            at_least = max(in_pool - self._open_requests_beside({route}), own - elsewhere)
-            return at_least < own / 2 and self._open_requests_beside({route}) > 0
+            others = self._open_requests_beside({route})
+            at_least = max(self._waiting_tasks - others, own - elsewhere)
+            return others > 0 and at_least < own / 2
 
         return set(filter(is_doubtful, self._routes_with_workers))
 
@@ -155,7 +156,7 @@ class PoolTime:
             by_function.update(dict.fromkeys(path_of(task.stack).functions, task.samples))
         total = sum(task.samples for task in self._jobs)
         open_requests = self._open_requests_beside(routes)
-        of_others = total * open_requests / sum(task.task_count for task in self._jobs)
+        of_others = total * open_requests / self._waiting_tasks
 
         def is_own(stack: int) -> bool:
             path = path_of(stack)
@@ -196,6 +197,11 @@ class PoolTime:
         return [job for tasks in self._snapshots for job in _jobs_of_handlers(table, tasks)]
 
     @cached_property
+    def _waiting_tasks(self) -> float:
+        """The mean number of request handlers that wait for a job."""
+        return sum(task.task_count for task in self._jobs)
+
+    @cached_property
     def _running(self) -> Counter[int]:
         """The samples of running jobs by cut stack. A framework's jobs have an empty stack."""
         table, counts = self._state.table, Counter[int]()
@@ -212,8 +218,8 @@ class PoolTime:
         A loop that is already awake needs no wake-up, so the kernel misses the end of many jobs.
         """
         without, including = (self._waiting_requests(parks) for parks in (False, True))
-        halfway = (sum(without.values()) + sum(including.values())) / 2
-        return sum(task.task_count for task in self._jobs) >= halfway
+        halfway = (without + including) / 2
+        return self._waiting_tasks >= halfway
 
     @cached_property
     def _share_of_unknown(self) -> float:
@@ -222,9 +228,9 @@ class PoolTime:
         The kernel's trace cannot tell which worker a request waited for if the loop's last wait was
         ended by another task's timer, or if that worker was not recorded.
         """
-        seen = sum(self._waiting_requests(self._parks_for_jobs).values())
-        unseen = max(0.0, sum(task.task_count for task in self._jobs) - seen)
-        unknown = sum(self._open_requests(_unknown_stages).values())
+        seen = self._waiting_requests(self._parks_for_jobs)
+        unseen = max(0.0, self._waiting_tasks - seen)
+        unknown = self._requests_in(_unknown_stages)
         return min(1.0, unseen / unknown) if unknown else 0.0
 
     def _parks(self, route: str) -> bool:
@@ -244,19 +250,17 @@ class PoolTime:
             if 2 * sum(bool(_worker_stages(request)) for request in requests) >= len(requests)
         }
 
-    def _waiting_requests(self, parks_for_jobs: bool) -> defaultdict[str, float]:
-        """Return the mean number of each route's requests that wait for the pool."""
-        return self._open_requests(lambda request: _pool_stages(request, parks_for_jobs))
+    def _waiting_requests(self, parks_for_jobs: bool) -> float:
+        """Return the mean number of requests that wait for the pool."""
+        return self._requests_in(lambda request: _pool_stages(request, parks_for_jobs))
 
-    def _open_requests(
-        self, stages_of: Callable[[Request], Iterable[Stage]]
-    ) -> defaultdict[str, float]:
-        """Return the mean number of requests that are in some stages, for each route of a pool."""
-        counts = defaultdict[str, float](float)
+    def _requests_in(self, stages_of: Callable[[Request], Iterable[Stage]]) -> float:
+        """Return the mean number of requests of the pool's routes that are in the given stages."""
+        count = 0.0
         for route, requests in self._of_pool_routes.items():
             seconds = total_duration(chain.from_iterable(map(stages_of, requests)))
-            counts[route] = seconds / total_duration(requests) * self._concurrency.get(route, 0.0)
-        return counts
+            count += seconds / total_duration(requests) * self._concurrency.get(route, 0.0)
+        return count
 
 
 def _root(table: StackTable, task: TaskStack) -> Frame:
