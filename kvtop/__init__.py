@@ -2,4 +2,4 @@
 
 from __future__ import annotations
 
-__version__ = "3.3.0"
+__version__ = "4.0.0"
