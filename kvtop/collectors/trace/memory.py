@@ -80,6 +80,8 @@ class MemoryAccesses(RestartingCollector):
         if code:
             return explain(child.stderr, code).message
         report = ["perf", "mem", "-i", str(data), "report", "--stdio", "-n", f"--sort={SORT_KEYS}"]
+        # perf also samples new children, which may belong to other users.
+        report += f"--pid={','.join(alive)}", "--percentage=relative"
         try:
             code, text, error = await output_of(report, 30.0)
         except TimeoutError:

@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
+import sys
+
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.collectors.trace.memory import explain_list, parse_report
-from tests.collectors.helpers import FIXTURES
+from kvtop.collectors.trace.memory import MemoryAccesses, explain_list, parse_report
+from kvtop.model.events.trace import TraceReading
+from tests.collectors.helpers import FIXTURES, processes, until
+from tests.environment import needs_perf
+from tests.faults.helpers import put_before_perf
 
 
 def test_a_report_by_data_source_is_parsed() -> None:
@@ -45,3 +52,36 @@ def test_the_event_list_shows_whether_perf_mem_is_supported() -> None:
     )
     assert explain_list(0, "ldlat-loads  : available\nldlat-stores : available\n") == ""
     assert "sudo" in explain_list(255, "Permission denied")
+
+
+PERF_WITHOUT_HARDWARE = """
+import os, sys
+arguments = sys.argv[1:]
+if arguments[:2] == ["mem", "record"]:
+    if "list" in arguments:
+        sys.exit()
+    arguments = ["record", "-d", "-e", "cpu-clock", *arguments[2:]]
+os.execv(REAL, [REAL, *arguments])
+"""
+"""It samples a timer in place of memory accesses. The report is perf's own."""
+PARENT_OF_GZIPS = """
+import subprocess, time
+while True:
+    subprocess.run("head -c 2M /dev/urandom | gzip >/dev/null", shell=True)
+    sum(range(3_000_000))
+"""
+
+
+@pytest.mark.live
+@needs_perf
+async def test_the_table_has_only_the_targets_and_not_their_new_children(tmp_path, monkeypatch):
+    put_before_perf(tmp_path, PERF_WITHOUT_HARDWARE, monkeypatch)
+    events = []
+    with processes([sys.executable, "-c", PARENT_OF_GZIPS]) as (parent,):
+        collector = asyncio.create_task(MemoryAccesses([parent.pid]).run(events.append))
+        [reading, *_] = await until(lambda: [one for one in events if type(one) is TraceReading])
+        collector.cancel()
+        await asyncio.wait([collector])
+
+    assert "gzip" not in {row.object for row in reading.rows}
+    assert sum(row.share for row in reading.rows) == pytest.approx(100, abs=5)
