@@ -93,7 +93,8 @@ class OpenBroker:
         with worker, suppress(ConnectionError):
             while request := os.fsdecode(worker.recv(2 * MAX_PATH_BYTES)):
                 wanted = without_tag(request)
-                mapped = self._path_by_tag.get(request.removesuffix(wanted))
+                tag = request.removesuffix(wanted)
+                mapped = self._path_by_tag.get(tag) if tag else wanted  # A perf map has no tag.
                 descriptor = None if mapped is None else self._open_file(mapped, wanted)
                 if descriptor is None:
                     worker.send(b"missing")

@@ -39,6 +39,7 @@ _KERNELS_FILE = re.compile(
     r"(?:vmlinux[^/]*|[\w-]+\.ko(?:\.\w+)?)"
 )
 """What perf reads to name the kernel's functions. It may open these files itself."""
+_PERF_MAP = re.compile(r"/tmp/perf-\d+\.map")
 _FIRST_PATH_FOR_A_THREAD = "/proc/self/ns/mnt"
 _MAX_OPEN_FILES = 256
 _MAX_MISSING_FILES = 4096
@@ -215,6 +216,8 @@ class _Broker:
             self._is_starting = False
         if self._is_starting or (_KERNELS_FILE.fullmatch(path) and ".." not in path):
             return None
+        if _PERF_MAP.fullmatch(path):
+            return self._ask_kvtop(path)
         if self._latest_tag and _BY_BUILD_ID.fullmatch(path):
             # perf has just read the build ID from the mapped file.
             return self._ask_kvtop(self._latest_tag + path)

@@ -68,13 +68,13 @@ def map_pid(path: str) -> int | None:
 def has_perf_map(pid: int) -> bool:
     """Return whether a process has a perf map that its own user or root wrote."""
     with suppress(OSError):
-        if (file := _open_map(pid)) is not None:
+        if (file := open_map(pid)) is not None:
             file.close()
             return True
     return False
 
 
-def _open_map(pid: int) -> FileIO | None:
+def open_map(pid: int) -> FileIO | None:
     """Return a process's perf map, or None if it has none. Raises OSError if it is unreadable."""
     path = f"/tmp/perf-{namespace_pid(str(pid)) or pid}.map"
     # Most processes have no map, and asking the gateway costs a thousand times more than this.
@@ -251,7 +251,7 @@ class PerfMap:
         self._had_path = os.path.lexists(self._path_on_host)
         self._file, self._opened_at, self.is_unreadable = None, time.monotonic(), False
         try:
-            self._file = _open_map(self._pid)
+            self._file = open_map(self._pid)
         except OSError:
             self.is_unreadable = True
         self._is_original_file = self._link_count() > 0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -16,7 +17,10 @@ import pytest
 from kvtop.collectors.perf.pipe import MmapRecord, as_record
 from kvtop.collectors.perf.rewriter.substitute_files import SubstituteFiles
 from kvtop.collectors.perf.rewriter.synthetic_records import file_id, make_mmap2
-from tests.collectors.helpers import KVTOP, kvtop
+from kvtop.collectors.perf.unfold import write_script_text
+from kvtop.linux.output_files import existing_directory
+from tests.collectors.helpers import KVTOP, kvtop, processes
+from tests.collectors.perf.test_record import live
 from tests.collectors.perf.test_substitute_files import ATTR
 from tests.environment import MOUNTS, needs, needs_perf, needs_tool
 from tests.security.attacker import ATTACKER, Sandbox
@@ -64,6 +68,36 @@ def test_a_debug_link_to_a_private_file_reveals_no_names(sandbox: Sandbox) -> No
     add_debug_link("attacker/app", sandbox.root_only / "secret")
 
     assert names_in_run(f"{AS_ATTACKER} attacker/app") == set()
+
+
+async def unfolded(*command: str) -> str:
+    """Return the perf.unfold of a busy program."""
+    with processes([*AS_ATTACKER.split(), *command]) as (program,):
+        async with live([program.pid]) as run:
+            await run.next_samples(30, lambda sample: True)
+            with existing_directory(Path("root")) as directory:
+                await write_script_text(run.record.window, 0.0, run.record.substitutes, directory)
+    return Path("root/perf.unfold").read_text()  # noqa: ASYNC240
+
+
+async def test_a_debug_link_reveals_no_names_in_perf_unfold(sandbox: Sandbox) -> None:
+    build("root/secret", "secret", seconds=60)
+    build("attacker/app", "own", seconds=60)
+    subprocess.run(["strip", "attacker/app"], check=True)  # noqa: ASYNC221
+    add_debug_link("attacker/app", sandbox.root_only / "secret")
+
+    text = await unfolded("attacker/app")
+
+    assert f"({sandbox.directory}/attacker/app)" in text and "work_of_secret" not in text
+
+
+@needs_tool("node")
+async def test_perf_unfold_has_the_names_in_a_perf_map() -> None:
+    script = "function spin() { for (let i = 0; i < 1e6; i++); } for (;;) spin()"
+
+    text = await unfolded("env", "-C", "attacker", "node", "--perf-basic-prof", "-e", script)
+
+    assert re.search(r"spin .*\(/tmp/perf-\d+\.map\)", text)
 
 
 def test_a_symlink_in_place_of_a_debug_file_reveals_no_names(sandbox: Sandbox) -> None:

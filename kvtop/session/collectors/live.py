@@ -9,7 +9,7 @@ from functools import partial
 
 from kvtop.collectors.peers.directory import PeerDirectory
 from kvtop.collectors.perf.errors import PerfSupport
-from kvtop.collectors.perf.stream import write_script_text
+from kvtop.collectors.perf.unfold import write_script_text
 from kvtop.config.settings import Config
 from kvtop.linux import gateway
 from kvtop.linux.output_files import OutputDirectory
@@ -266,8 +266,9 @@ class LiveCollectors(Collectors):
         """Write perf.data and perf.unfold with the samples of the last ``window`` seconds."""
         if self.perf.record is None:
             raise ValueError("perf is not running, so there is no perf.data to save")
-        self.perf.record.window.write(directory, time.monotonic() - window)
-        await write_script_text(directory)
+        record, since = self.perf.record, time.monotonic() - window
+        record.window.write(directory, since)
+        await write_script_text(record.window, since, record.substitutes, directory)
 
 
 def _pids_to_annotate(

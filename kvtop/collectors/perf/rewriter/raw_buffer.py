@@ -156,6 +156,11 @@ class RawSampleBuffer:
         cut._is_temporary = True
         return cut
 
+    def records(self, since: float) -> tuple[list[Record], list[bytes]]:
+        """Return the metadata, and the chunks of the samples that arrived at or after ``since``."""
+        samples = (chunks for arrived_at, chunks in self._samples if arrived_at >= since)
+        return [record for _, record in self._metadata], list(chain.from_iterable(samples))
+
     def write(self, directory: OutputDirectory, since: float) -> int:
         """Write the samples that arrived at or after ``since`` to perf.data; return how many.
 

@@ -49,6 +49,7 @@ from kvtop.symbols.aliases import alias, without_alias
 from kvtop.symbols.elf import MAGIC, MAX_FILE_BYTES, is_held_by_kvtop, open_object
 from kvtop.symbols.mappings import CodeMapping, ReportedMappings
 from kvtop.symbols.objects import ObjectSymbols
+from kvtop.symbols.perf_map import map_pid, open_map
 from kvtop.util.bounded_dict import BoundedDict
 
 VDSO = "[vdso]"
@@ -226,6 +227,9 @@ class SubstituteFiles:
         if file is not None:
             return self._open_mapped_file(file)
         with suppress(OSError):
+            if (pid := map_pid(path)) is not None and (perf_map := open_map(pid)) is not None:
+                with perf_map:
+                    return os.dup(perf_map.fileno())
             if is_held_by_kvtop(path):
                 return open_object(_NO_PROCESS, path)
         return None
