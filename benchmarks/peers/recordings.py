@@ -5,7 +5,6 @@ No other tool reads these files. The inputs repeat one of the corpus's recording
 
 from __future__ import annotations
 
-import shutil
 import subprocess
 import sys
 import tempfile
@@ -15,6 +14,8 @@ from math import ceil
 from pathlib import Path
 from statistics import median
 
+from msgspec.structs import replace
+
 from benchmarks.peers.race import TIME, Contender, race
 from benchmarks.peers.rows import compare
 from benchmarks.tables import Line
@@ -22,6 +23,7 @@ from benchmarks.terminal_run import KVTOP, SAMPLES_SHOWN, TerminalRun
 from kvtop.formats.recording.reader import Recording
 from kvtop.formats.recording.time_shift import shifted
 from kvtop.formats.recording.writer import RecordingWriter
+from kvtop.model.events import SampleBatch
 
 _SHORT_RECORDING = Path(__file__).parents[2] / "corpus/recordings/n-plus-one.kvtop"
 _SECONDS = 10, 300
@@ -69,13 +71,26 @@ def diffs(rounds: int) -> Iterator[Line]:
     """Yield the rows for comparing one run with one, and ten runs with ten."""
     with tempfile.TemporaryDirectory() as directory:
         for runs in _RUNS_PER_SIDE:
-            paths = [
-                shutil.copy(_SHORT_RECORDING, f"{directory}/{number}.kvtop")
-                for number in range(2 * runs)
-            ]
+            paths = [f"{directory}/{runs}-{number}.kvtop" for number in range(2 * runs)]
+            for number, path in enumerate(paths):
+                _write_variant(_SHORT_RECORDING, Path(path), number)
             sides = ",".join(paths[:runs]), ",".join(paths[runs:])
             ours = Contender("kvtop", [*KVTOP, "diff", *sides], r"\w")
             yield race(f"diff of {runs} against {runs}", ours, _parser(paths), rounds)
+
+
+def _write_variant(source: Path, target: Path, number: int) -> None:
+    """Copy a recording without ``number`` of its samples, since diff refuses copies of one run."""
+    recording = Recording.open(source)
+    events = list(recording.events())
+    batches = (event for event in events if isinstance(event, SampleBatch))
+    largest = max(batches, key=lambda batch: len(batch.samples))
+    writer = RecordingWriter(target, recording.meta, recording.table)
+    for event in events:
+        is_largest = event is largest
+        writer.write(replace(largest, samples=largest.samples[number:]) if is_largest else event)
+    writer.flush(writer.take())
+    writer.close(recording.span[1])
 
 
 def _parser(paths: Sequence[str | Path]) -> Contender:
