@@ -19,7 +19,7 @@ from kvtop.collectors.perf.rewriter.substitute_files import SubstituteFiles
 from kvtop.collectors.perf.rewriter.synthetic_records import file_id, make_mmap2
 from kvtop.collectors.perf.unfold import write_script_text
 from kvtop.linux.output_files import existing_directory
-from tests.collectors.helpers import KVTOP, kvtop, processes
+from tests.collectors.helpers import KVTOP, kvtop, processes, read_line
 from tests.collectors.perf.test_record import live
 from tests.collectors.perf.test_substitute_files import ATTR
 from tests.environment import MOUNTS, needs, needs_perf, needs_tool
@@ -133,12 +133,18 @@ def test_a_debug_file_that_only_the_target_may_read_gives_names() -> None:
 
 
 @needs(MOUNTS)
-def test_a_containers_debug_file_is_found_by_its_build_id() -> None:
+async def test_a_containers_debug_file_is_found_by_its_build_id() -> None:
+    """The program runs until its name is seen, because only a living process leads to its files."""
+    build("attacker/own", "own", seconds=60)
+    subprocess.run(["strip", "attacker/own", "-o", "attacker/app"], check=True)  # noqa: ASYNC221
     directory = f"/usr/lib/debug/.build-id/{BUILD_ID[:2]}"
     install = f"install -D attacker/own {directory}/{BUILD_ID[2:]}.debug"
-    script = f"mount -t tmpfs none /usr/lib/debug; {install}; attacker/app; sleep 1"
+    script = f"mount -t tmpfs none /usr/lib/debug; {install}; echo; exec attacker/app"
 
-    assert names_in_run(f"unshare --mount sh -c '{script}'") == {"own"}
+    with processes(["unshare", "--mount", "sh", "-c", script]) as (program,):
+        read_line(program)
+        async with live([program.pid]) as run:
+            assert await run.next_samples(10, lambda sample: "work_of_own" in run.symbols(sample))
 
 
 def test_roots_private_program_gets_its_names_even_if_it_exits_at_once() -> None:
