@@ -71,17 +71,16 @@ class MemoryAccesses(RestartingCollector):
         if not alive:
             return ALL_EXITED
         began = time.monotonic()
-        args = ["perf", "mem", "record", "-o", str(data), "-F", "997"]
-        async with await Child.spawn(
-            [*args, "-p", ",".join(alive), "--", "sleep", str(_RECORDING_SECONDS)]
-        ) as child:
+        targets = f"--pid={','.join(alive)}"  # To perf mem, -p means --phys-data.
+        record = ["perf", "mem", "record", "-o", str(data), "-F", "997", targets]
+        async with await Child.spawn([*record, "--", "sleep", str(_RECORDING_SECONDS)]) as child:
             code = await child.wait()
         seconds = time.monotonic() - began
         if code:
             return explain(child.stderr, code).message
-        report = ["perf", "mem", "-i", str(data), "report", "--stdio", "-n", f"--sort={SORT_KEYS}"]
+        report = ["perf", "mem", "report", "-i", str(data), "--stdio", "-n", f"--sort={SORT_KEYS}"]
         # perf also samples new children, which may belong to other users.
-        report += f"--pid={','.join(alive)}", "--percentage=relative"
+        report += targets, "--percentage=relative"
         try:
             code, text, error = await output_of(report, 30.0)
         except TimeoutError:

@@ -60,6 +60,7 @@ arguments = sys.argv[1:]
 if arguments[:2] == ["mem", "record"]:
     if "list" in arguments:
         sys.exit()
+    assert "-p" not in arguments, "perf mem takes -p for --phys-data"
     arguments = ["record", "-d", "-e", "cpu-clock", *arguments[2:]]
 os.execv(REAL, [REAL, *arguments])
 """
