@@ -82,15 +82,14 @@ def gunzip(
         decompressed += len(data)
         if decompressed > max_bytes:
             raise LimitError(f"it unpacks to more than {max_bytes:,} bytes")
-        if decompressed > max(BYTES_EXEMPT_FROM_RATIO, max_ratio * compressed):
+        pending = member.unused_data if member.eof else member.unconsumed_tail
+        if decompressed > max(BYTES_EXEMPT_FROM_RATIO, max_ratio * (compressed - len(pending))):
             raise LimitError(f"it unpacks to more than {max_ratio} times its size")
         yield GzipChunk(data, member.eof)
         if member.eof:
-            pending, member = member.unused_data, None
+            member = None
         elif at_end and not data:
             raise TruncatedGzip("its gzip data is damaged")
-        else:
-            pending = member.unconsumed_tail
 
 
 class LineSplitter:

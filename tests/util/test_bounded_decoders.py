@@ -72,3 +72,14 @@ def test_deep_json_raises_value_error() -> None:
 def test_to_counter_refuses_everything_but_counts(value: object) -> None:
     with pytest.raises(ValueError):
         to_counter(value)
+
+
+def test_gunzip_gives_no_credit_for_input_that_it_has_only_read_ahead() -> None:
+    file = io.BytesIO(gzip.compress(bytes(BYTES_EXEMPT_FROM_RATIO)) * 8)
+    size = 0
+
+    with pytest.raises(LimitError):
+        for chunk in gunzip(file.read, max_ratio=500):
+            size += len(chunk.data)
+
+    assert size == BYTES_EXEMPT_FROM_RATIO
