@@ -120,6 +120,7 @@ def assert_read_or_rejected(data: bytes) -> None:
         assert render(output_format, export)
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     ("prefix", "filling"),
     [

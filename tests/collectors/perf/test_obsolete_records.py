@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import struct
 
+import pytest
+
 from kvtop.collectors.perf import pipe
 from kvtop.collectors.perf.pipe import Record
 from kvtop.collectors.perf.rewriter.obsolete_records import find_obsolete
@@ -80,6 +82,7 @@ def test_the_buffer_levels_off_on_a_server_with_a_thread_for_each_request() -> N
     assert max(sizes[12 * 60 :]) < 1.05 * max(sizes[: 12 * 60])
 
 
+@pytest.mark.live
 def test_a_fork_storm_shortens_the_window_and_keeps_the_mappings_of_the_parent() -> None:
     buffer, largest = RawSampleBuffer(), 0
     buffer.keep(code := mapping(b"/bin/x"), 0)
