@@ -41,6 +41,8 @@ from tests.formats.svg_reader import read_svg
 from tests.widgets.conftest import _utc as _utc
 from tests.widgets.render import widget_text
 
+pytestmark = pytest.mark.live
+
 PROFILE = {
     "_start main parse hash": 40,
     "_start main parse": 5,
@@ -167,7 +169,6 @@ async def test_capital_l_follows_new_samples(tmp_path: Path) -> None:
         assert "L snapshot" in footer(text)
 
 
-@pytest.mark.live
 @pytest.mark.parametrize("keys", ["LL", "vvv", "vLvvL", "hjkl"])
 async def test_a_snapshot_is_still_there_after_other_views(tmp_path: Path, keys: str) -> None:
     async with flamegraph(tmp_path, c_program()) as (run, _):
@@ -193,7 +194,6 @@ async def test_the_source_screen_has_the_weights_of_the_snapshot(tmp_path: Path)
 # Tables
 
 
-@pytest.mark.live
 @pytest.mark.parametrize("size", [(80, 24), (120, 40), (200, 50)])
 async def test_the_table_lists_self_and_total_by_self(
     tmp_path: Path, size: tuple[int, int]
@@ -240,7 +240,6 @@ async def test_selecting_a_frame_moves_the_table_cursor(tmp_path: Path) -> None:
         assert screen.functions.chosen.frame.symbol == "render"
 
 
-@pytest.mark.live
 async def test_the_table_cursor_selects_the_widest_frame_of_its_function(tmp_path: Path) -> None:
     async with flamegraph(tmp_path, c_program()) as (run, screen):
         await run.press("tab", "down", "up")
@@ -323,7 +322,6 @@ async def test_tables_that_do_not_fit_are_one_key_away(tmp_path: Path) -> None:
         assert re.search("Top functions.*Callers of level29", await run.press("tab"))
 
 
-@pytest.mark.live
 @pytest.mark.parametrize("name", ["operator[]", "raft.(*node).run", "operator|"])
 async def test_a_search_finds_a_pasted_name(tmp_path: Path, name: str) -> None:
     state = c_program({f"main {name}": 30, "main operator+": 70})
