@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -12,7 +13,7 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.environment import BPF, TRACEPOINTS, tool
+from tests.environment import BPF, TRACEPOINTS, Feature
 
 ROOT = Path(__file__).parents[4]
 TIMEOUT_SECONDS = 500
@@ -96,8 +97,10 @@ INVOCATIONS = [
 
 def run(invocation: Invocation, *extra_arguments: str) -> str:
     """Run a script and return its output. Whatever it leaves in its process group is killed."""
+    # wrk and etcdctl fail on --version, and flamegraph is installed beside Python.
+    path = os.pathsep.join((os.environ["PATH"], str(Path(sys.executable).parent)))
     for program in invocation.needs:
-        tool(program).require()
+        Feature(program, lambda name=program: bool(shutil.which(name, path=path))).require()
     if invocation.needs_root:
         TRACEPOINTS.require()
     if invocation.traces_requests:
