@@ -56,13 +56,13 @@ def test_a_program_whose_directory_is_swapped_does_not_get_the_new_names() -> No
         Path(directory).mkdir()
         shutil.copy(name, f"{directory}/app")
 
-    script = f"old/app go & {ONCE_STARTED}; mv old gone; mv new old; echo >go; wait"
+    script = f"old/app go & {ONCE_STARTED}; mv old gone; mv new old; : >go; wait"
 
     assert "two" not in names_in_run(script)
 
 
 def test_a_link_in_place_of_a_program_does_not_reveal_the_names_of_its_target() -> None:
-    script = f"cp one app; ./app go & {ONCE_STARTED}; ln -sf two app; echo >go; wait"
+    script = f"cp one app; ./app go & {ONCE_STARTED}; ln -sf two app; : >go; wait"
 
     assert "two" not in names_in_run(script)
 
