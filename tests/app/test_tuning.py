@@ -34,6 +34,12 @@ async def test_enter_changes_the_selected_setting(run: Run) -> None:
     assert controls_of(run.session).tuning == Tuning(pipelining=OFF)
 
 
+async def test_page_down_selects_the_last_setting_even_if_the_list_has_no_room(run: Run) -> None:
+    async with run.app.run_test(size=(2, 2)) as run.pilot:
+        await run.pilot.press("T", "pagedown", "enter")
+    assert controls_of(run.session).tuning == Tuning(election_timeout=1000)
+
+
 async def test_escape_changes_nothing(run: Run) -> None:
     async with run.app.run_test(size=SIZE) as run.pilot:
         await run.press("T", "escape")

@@ -36,6 +36,15 @@ _SETTINGS = (
 )
 
 
+class _ShortList(OptionList):
+    """A list that fits on one page. Textual's paging fails in a list that has no room."""
+
+    BINDINGS: ClassVar[list[BindingType]] = [
+        Binding("pageup", "first", show=False),
+        Binding("pagedown", "last", show=False),
+    ]
+
+
 class TuningScreen(DismissesOnce, ModalScreen[Tuning | None]):
     """A dialog that changes one setting of the store. It returns the new `Tuning`, or None."""
 
@@ -68,7 +77,7 @@ class TuningScreen(DismissesOnce, ModalScreen[Tuning | None]):
 
     @override
     def compose(self) -> ComposeResult:
-        options = OptionList(*map(self._line, range(len(_SETTINGS))))
+        options = _ShortList(*map(self._line, range(len(_SETTINGS))))
         options.border_title = Content("Tune the store (1 and 2 matter under load: + raises it)")
         options.border_subtitle = Content(f"1-{len(_SETTINGS)} or enter change  esc close")
         yield options
