@@ -26,8 +26,10 @@ lazy from kvtop.session.base import Session
 
 _log = logging.getLogger("kvtop.run")
 _SIGNAL_GRACE_SECONDS = 4.0
-"""Seconds between a signal and a forced exit. In this time, ``--once`` may have to import the
-analysis, fetch the last samples and report."""
+"""Seconds between a signal and a forced exit."""
+_REPORT_GRACE_SECONDS = 30.0
+"""The grace period of a run that still has to analyze its samples and print a report. On an
+overloaded machine, that takes many seconds."""
 _THREAD_JOIN_SECONDS = 4.0
 _TERMINAL_POLL_SECONDS = 1.0
 _MAX_PATH_LENGTH = 4096
@@ -40,12 +42,17 @@ class Shutdown:
     handlers would not run while a write to a dead terminal blocks the main thread. If clean-up has
     not begun after a grace period, the process exits at once; the supervisor and PR_SET_PDEATHSIG
     then stop its children.
+
+    A repeated signal is ignored at first, because timeout(1) sends its signal twice. After
+    `_SIGNAL_GRACE_SECONDS`, it ends the longer grace period of a run that ``reports_at_end``.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, reports_at_end: bool = False) -> None:
         self.exit_code = 0
         """128 plus the signal's number, or 0 until a signal arrives."""
         self._callback: Callable[[int], object] = lambda exit_code: None
+        self._grace_seconds = _REPORT_GRACE_SECONDS if reports_at_end else _SIGNAL_GRACE_SECONDS
+        self._signalled_at = 0.0
         self._forced_exit: threading.Timer | None = None
         self._is_command_running: Callable[[], bool] = lambda: False
         self._loop = asyncio.get_running_loop()
@@ -104,12 +111,16 @@ class Shutdown:
         exit_code = note_signal(number)
         if self._is_for_command(number):
             return
-        self.exit_code = exit_code
         if self._forced_exit is None:
-            self._forced_exit = threading.Timer(_SIGNAL_GRACE_SECONDS, exit_at_once, (exit_code,))
+            self.exit_code, self._signalled_at = exit_code, time.monotonic()
+            self._forced_exit = threading.Timer(self._grace_seconds, exit_at_once, (exit_code,))
             self._forced_exit.daemon = True
             self._forced_exit.start()
-        self._loop.call_soon_threadsafe(self._callback, self.exit_code)
+            self._loop.call_soon_threadsafe(self._callback, exit_code)
+        elif time.monotonic() - self._signalled_at > _SIGNAL_GRACE_SECONDS:
+            is_cleaning_up = self._forced_exit.finished.is_set()
+            if not is_cleaning_up:
+                exit_at_once(exit_code)
 
     def _watch_terminal(self) -> None:
         """Poll until the terminal closes, and then exit.

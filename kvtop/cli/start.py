@@ -97,7 +97,7 @@ async def show(
 
 
 async def _run(config: Config, reporter: Reporter | None, exporter: Exporter | None) -> int:
-    shutdown = Shutdown()
+    shutdown = Shutdown(reports_at_end=config.once)
     async with head_start(config):
         if reporter is None and config.headless:
             reporter = _headless_reporter(config)

@@ -57,3 +57,40 @@ def test_a_stuck_kvtop_dies_from_sigint_after_its_grace_period() -> None:
         asyncio.run(hang())"""
 
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == -signal.SIGINT
+
+
+def test_a_later_signal_ends_a_stuck_report_but_an_immediate_one_does_not() -> None:
+    code = """if True:
+        import asyncio, signal, time
+        from kvtop.cli import shutdown
+        async def hang():
+            shutdown.Shutdown(reports_at_end=True)
+            signal.raise_signal(signal.SIGTERM)
+            signal.raise_signal(signal.SIGTERM)
+            print("still reporting", flush=True)
+            shutdown._SIGNAL_GRACE_SECONDS = 0.0
+            signal.raise_signal(signal.SIGTERM)
+            print("not ended", flush=True)
+        asyncio.run(hang())"""
+
+    ended = subprocess.run([sys.executable, "-c", code], capture_output=True, check=False)
+
+    assert (ended.returncode, ended.stdout) == (128 + signal.SIGTERM, b"still reporting\n")
+
+
+def test_an_interrupted_run_reports_even_if_that_outlasts_the_usual_grace_period() -> None:
+    code = """if True:
+        import sys
+        from kvtop import __main__
+        from kvtop.cli import shutdown
+        shutdown._SIGNAL_GRACE_SECONDS = 0.0
+        sys.exit(__main__.main())"""
+    program = "sh", "-c", "sleep 2; echo started; exec sleep 60"
+    command = [sys.executable, "-c", code, "--once", "--", *program]
+    pipe = subprocess.PIPE
+    with subprocess.Popen(command, stdout=pipe, stderr=pipe, text=True) as running:
+        assert running.stdout is not None and running.stdout.readline() == "started\n"
+        running.terminate()
+        _, report = running.communicate(timeout=60)
+
+    assert "interrupted after" in report
