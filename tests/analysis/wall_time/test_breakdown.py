@@ -17,7 +17,7 @@ from kvtop.analysis.wall_time.rows import BreakdownRow, breakdown_rows
 from kvtop.analysis.wall_time.slices import total_seconds
 from kvtop.formats.recording.player import Player
 from kvtop.formats.recording.reader import Recording
-from kvtop.model.events import ThreadState
+from kvtop.model.events import OTHER_THREADS, ThreadState
 from kvtop.model.profile.ring import SampleFilter
 
 pytestmark = pytest.mark.live
@@ -111,6 +111,8 @@ def test_on_cpu_slices_add_up_to_the_schedulers_cpu_time(program: RecordedProgra
         for process in program.processes
         for interval in process.intervals
         for thread in interval.threads
+        # Every thread is listed, so the rest is only the skew of the process's own counter.
+        if thread.tid != OTHER_THREADS
     ]
     on_cpu = [piece for piece in program.breakdown.slices if piece.state is ThreadState.ON_CPU]
 
