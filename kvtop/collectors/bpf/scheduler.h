@@ -80,7 +80,9 @@ static __always_inline void leave_cpu(struct thread *thread, struct task_struct 
 	thread->wait = (struct wait){.sleep = SLEEP_PREEMPTED};
 	if (!is_preempted) {
 		describe_wait(&thread->wait, task, 1, config);
-		thread->last_blocked = now;
+		// A preemption on the return to user mode also gets here, and so does a page fault.
+		if (task->__state & TASK_INTERRUPTIBLE)
+			thread->last_blocked = now;
 		int fd = descriptor_without_room(&thread->wait);
 		if (fd >= 0)
 			block_on_client(socket_of_descriptor(fd), thread, now);

@@ -84,6 +84,7 @@ struct thread {
 	bool reads_requests;
 	// How many errands the thread has taken since it was last idle or handed one over.
 	u32 new_errands;
+	// When the thread last began an interruptible sleep, as an event loop does when it is idle.
 	u64 last_blocked;
 	// When the thread last read the response to a call that is not SAMPLED, or 0.
 	u64 last_unsampled_response;

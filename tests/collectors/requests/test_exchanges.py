@@ -404,8 +404,15 @@ def test_each_call_of_a_goroutine_belongs_to_its_request(tmp_path: Path) -> None
 
 
 def test_requests_that_an_event_loop_reads_together_are_sampled_with_all_of_their_calls() -> None:
-    """The tracer links all four calls to the request that the loop has read last."""
+    """The tracer links all four calls to the request that the loop has read last.
+
+    A rival often preempts the loop between two reads, which must not count as going idle.
+    """
+    wakes_often = sys.executable, "-c", "import time\nwhile True: time.sleep(1e-5)"
     with calling(*CALLERS, "loop") as server, tracing(server) as tracer, ExitStack() as stack:
+        [rival] = stack.enter_context(processes(wakes_often))
+        for pid in server.pid, rival.pid:
+            os.sched_setaffinity(pid, {min(os.sched_getaffinity(0))})
         clients = [stack.enter_context(server.connect(is_accepted=False)) for _ in range(4)]
 
         def send_together(sampled_share: float) -> Counter[bool]:
