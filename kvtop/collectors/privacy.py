@@ -220,8 +220,9 @@ class ForeignProcesses:
     The selected processes have one owner apart from root. A descendant is foreign if
 
     - it runs as another ordinary user, as a cron job does;
-    - an ordinary user has started it with more privileges, as passwd or sudo; or
-    - it runs as root below an ordinary user's process, as the command of sudo does.
+    - an ordinary user has started it with more privileges, as passwd or sudo;
+    - it runs as root below an ordinary user's process, as the command of sudo does; or
+    - the owner is an ordinary user, and it is root's child and has exited before its user was seen.
 
     Any thread may use this object.
     """
@@ -249,6 +250,7 @@ class ForeignProcesses:
         self._has_selected_root = self._has_selected_elevated = False
         self._own_users = {ROOT}
         self._left_out_users: set[int] = set()
+        self._has_left_out_unseen = False
         self._search_job = Job(*_OWNER_SEARCH_SECONDS)
         self._known = BoundedDict[int, _Descendant](_MAX_REMEMBERED)
         self._pid_of_thread = BoundedDict[int, int](_MAX_REMEMBERED)
@@ -294,8 +296,13 @@ class ForeignProcesses:
             if self._has_gained_privileges(pid, process):
                 self._warn_once(ROOT, "Processes that gain privileges, as under sudo,", pid)
                 return True
-            others = () if pid in self._selected else self._users_of(process) - self._own_users
-            return any(self._is_other_user(user, pid, process) for user in others)
+            if pid in self._selected:
+                return False
+            users = self._users_of(process)
+            if not process.uids and ROOT in users and self._own_users != {ROOT}:
+                self._warn_of_unseen_children()
+                return True
+            return any(self._is_other_user(user, pid, process) for user in users - self._own_users)
 
     def filtered(self, event: Event, table: StackTable) -> Event | None:
         """Return an event without the data of foreign processes, or None if nothing is left."""
@@ -417,6 +424,11 @@ class ForeignProcesses:
         if user not in self._left_out_users and process_exists(pid):
             self._left_out_users.add(user)
             self._warn(f"{subject} are left out: attach to PID {pid} to see it.")
+
+    def _warn_of_unseen_children(self) -> None:
+        if not self._has_left_out_unseen:
+            self._has_left_out_unseen = True
+            self._warn("Children of root that exited before kvtop saw their user are left out.")
 
     def _find_owner(self) -> None:
         # A master may start its first worker, or give up root, only after kvtop has attached.

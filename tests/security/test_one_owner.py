@@ -22,6 +22,7 @@ from kvtop.targets.rules import ProcessSelection, find
 from tests.collectors.helpers import KVTOP, processes, read_line, running, send_line, until
 from tests.environment import PID_NAMESPACES, needs, needs_bpf, needs_perf
 from tests.security.attacker import ATTACKER, Sandbox
+from tests.security.targets import compile_c
 from tests.security.test_followed_servers import text_so_far
 
 pytestmark = pytest.mark.live
@@ -73,6 +74,11 @@ for line in sys.stdin:
         exec(compile(open(code[0]).read(), code[0], "exec")) if code else signal.pause()
 """
 """Like PHP-FPM, it holds the sockets of both pools, and a worker keeps only that of its own."""
+BRIEF_JOB = """
+#include <time.h>
+__attribute__((noinline)) void pay_salaries(void) { for (volatile int i = 0; i < 100000; i++); }
+int main(void) { while (clock() < CLOCKS_PER_SEC / 50) pay_salaries(); }
+"""
 DROPS_ROOT = SHOP.format(port=0) + f"import os; os.setuid({ATTACKER}); input('dropped\\n')"
 
 
@@ -266,6 +272,26 @@ for _ in range(3):
         client.sendall(b"GET /%s-page HTTP/1.0\\r\\n\\r\\n" % sys.argv[1].encode())
         client.recv(1000)
 """
+
+
+@needs_perf
+def test_without_bpf_a_recording_lacks_the_functions_of_another_users_brief_child(
+    sandbox: Sandbox,
+) -> None:
+    reaps = "import signal; signal.signal(signal.SIGCHLD, signal.SIG_IGN)"
+    master, recording = sandbox.start_python(reaps + CRON, **AS_ROOT), sandbox.root_only / "a.kvtop"
+    start_child(master, f"{ATTACKER}")
+    compile_c(BRIEF_JOB, job := sandbox.directory / "job")
+    job.chmod(0o755)
+
+    options = ["--once", "--no-bpf", "--duration", "3", "--record", str(recording)]
+    with processes([*KVTOP, *options, str(master.pid)]) as (kvtop,):
+        while kvtop.poll() is None:
+            start_child(master, f"{ATTACKER + 1} {job}")
+            time.sleep(0.05)  # This limits the number of children.
+
+    text = text_so_far(recording)
+    assert '"SampleBatch"' in text and "pay_salaries" not in text
 
 
 @pytest.mark.slow
