@@ -49,11 +49,25 @@ def cpu_cores(
     if state.info.is_machine and labels is None:
         return machine_rate(state, lambda machine: machine.busy_cores, start, end)
     if (milliseconds := event_rate(state, TASK_CLOCK, start, end, labels)) is not None:
-        return milliseconds / _MS_PER_SECOND
+        return _with_uncounted(state, milliseconds / _MS_PER_SECOND, start, end, labels)
     command = state.command_exit
     if command and labels is None and start <= command.started_at and command.time <= end:
         return command.cores_used
     return _cores_by_proc(state, start, end, labels)
+
+
+def _with_uncounted(
+    state: RunState, counted_cores: float, start: float, end: float, labels: Labels
+) -> float:
+    """Return the cores by /proc instead of the task-clock's, if perf stat has missed busy targets.
+
+    A target that exits while perf stat starts is never counted.
+    """
+    read = _chosen(state, state.processes.usage_over_time, labels)
+    if all(state.counters.total(label, TASK_CLOCK) is not None for label in read):
+        return counted_cores
+    by_proc = _cores_by_proc(state, start, end, labels) or 0.0
+    return by_proc if scale_to_task_clock(by_proc, counted_cores) is None else counted_cores
 
 
 def scale_to_task_clock(task_clock_cores: float, user_and_system_cores: float) -> float | None:

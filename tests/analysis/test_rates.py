@@ -33,6 +33,18 @@ def test_cpu_usage_from_proc_ignores_readings_after_the_range() -> None:
     assert cpu_cores(state, START, START + 2, ["app"]) == pytest.approx(0.25)
 
 
+def test_cpu_usage_includes_a_target_that_has_exited_before_perf_stat_counted_it() -> None:
+    state = make_state(has_cluster=False)
+    for second in range(5):
+        state.apply(ProcessUsage(START + second, "master", 1, 1, 0, 1, "sleeping"))
+        state.apply(CounterReading(START + second, 1, "master", "task-clock", 10, "msec"))
+    for second in range(3):
+        state.apply(ProcessUsage(START + second, "worker", 2, 100, 0, 1, "running"))
+
+    assert cpu_cores(state, START, START + 4, ["master"]) == pytest.approx(0.01)
+    assert cpu_cores(state, START, START + 4, ["master", "worker"]) == pytest.approx(0.51)
+
+
 @pytest.mark.parametrize(("start", "end"), [(0.5, 5.5), (2.25, 2.75), (-5, 3.5), (7.5, 20)])
 def test_a_steady_rate_is_the_same_in_any_range(start: float, end: float) -> None:
     rate, counter = 100, Cumulative()
