@@ -23,6 +23,7 @@ from kvtop.commands.diff.functions import (
 from kvtop.commands.diff.metrics import MetricChange, Role
 from kvtop.commands.diff.model import CPU_TIME, FAILED, FAILED_OPERATIONS, LATENCIES, RUN_TIME, Pair
 from kvtop.commands.diff.run_time import MIN_NOTABLE_SECONDS, RunTimeChange
+from kvtop.commands.diff.time_blocks import MIN_SECONDS_TO_TEST
 from kvtop.config.settings import UsageError
 from kvtop.model.profile.statistics import Difference, Estimate, sample_size_factor
 from kvtop.util.sanitize import safe_text
@@ -323,9 +324,14 @@ class Gate(Struct, frozen=True):
             )
         shortest = min(self.pair.runs, key=lambda run: run.observed_seconds)
         seconds = floor(10 * shortest.observed_seconds) / 10  # 7.99 s must not read as enough.
+        if seconds >= MIN_SECONDS_TO_TEST:
+            raise _CannotEvaluate(
+                "it was measured in too few seconds; record under steady load, or several runs per "
+                "side"
+            )
         raise _CannotEvaluate(
-            f"{safe_text(shortest.name)} has {seconds:.1f} s of samples after its start-up, "
-            "and 8 s are needed; record at least 12 s, or several runs per side"
+            f"{safe_text(shortest.name)} has {seconds:.1f} s of samples after its start-up, and "
+            f"{MIN_SECONDS_TO_TEST:g} s are needed; record at least 12 s, or several runs per side"
         )
 
     def _function_change(

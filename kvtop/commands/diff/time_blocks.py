@@ -40,6 +40,7 @@ from kvtop.model.profile.ring import SampleFilter
 from kvtop.model.profile.scope import is_clock_event
 from kvtop.model.profile.series import Cumulative
 from kvtop.model.profile.stacks import StackTable
+from kvtop.model.profile.statistics import MIN_BLOCKS
 from kvtop.model.state.history import RoleChange
 from kvtop.model.state.run_state import RunState
 from kvtop.util.sanitize import safe_text
@@ -47,6 +48,8 @@ from kvtop.util.sanitize import safe_text
 _MIN_BLOCK_SECONDS = 2.0
 """Minimum length of a time block. Metrics arrive once per second, and neighboring values are
 correlated."""
+MIN_SECONDS_TO_TEST = MIN_BLOCKS * _MIN_BLOCK_SECONDS
+"""The length of the shortest run that has enough blocks for a significance test."""
 MAX_BLOCKS = 20
 """Maximum number of time blocks per run. 10 to 30 are enough, and more would only be more
 correlated (Schmeiser, 1982)."""

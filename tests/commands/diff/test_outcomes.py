@@ -65,6 +65,12 @@ def test_the_gate_fails_on_a_rise_from_zero(diff, name):
     assert code == 1
 
 
+def test_a_long_run_with_few_requests_is_not_called_too_short(diff):
+    code, text = diff(with_routes(), "--fail-on", "failed/req>10%", every=12)
+
+    assert code == 2 and "measured in too few seconds" in text
+
+
 def test_the_gate_passes_if_all_requests_were_seen_to_succeed(diff):
     code, _ = diff(with_routes(), "--fail-on", "failed/req>10%", "--fail-on", "p99>10%")
 
