@@ -27,6 +27,7 @@ _MAX_EXPONENT = 64
 _MAX_SECONDS = 1e12
 """The largest duration accepted, over 30,000 years. Much larger numbers cannot be stored in a
 recording."""
+_ROLES_BY_FLAG: dict[float, Role] = {1: Role.LEADER, 0: Role.FOLLOWER}
 _ROLE_WORDS = {
     "candidate": Role.CANDIDATE,
     "follow": Role.FOLLOWER,
@@ -60,7 +61,7 @@ def to_name(value: Any) -> str:
 def to_role(value: Any) -> Role:
     """Convert a word such as "StateLeader" or "following", or an is-leader flag, to a role."""
     if isinstance(value, int | float):
-        return Role.LEADER if value else Role.FOLLOWER
+        return _ROLES_BY_FLAG.get(value, Role.UNKNOWN)
     text = to_name(value).lower()
     return next((role for word, role in _ROLE_WORDS.items() if word in text), Role.UNKNOWN)
 

@@ -94,6 +94,7 @@ def test_consuls_leader_comes_from_its_raft_configuration() -> None:
         ("learner", Role.FOLLOWER),
         (False, Role.FOLLOWER),
         (1.0, Role.LEADER),
+        (7, Role.UNKNOWN),
         ("shutdown", Role.UNKNOWN),
     ],
 )
