@@ -237,6 +237,8 @@ class Command:
                 self._writer = -1
             await wait_readable(self._reports)
             self.reaper = Reaper(self._process.pid, self._reports)
+        except BlockingIOError:
+            raise  # `explain_shortage` knows the remedy for a failed fork.
         except OSError as error:
             raise_if_shortage(error)
             raise AttachError(f"cannot start {self.name}: {error.strerror}") from error

@@ -36,6 +36,7 @@ _POLL_SECONDS = 0.02
 _PEEK = os.WEXITED | os.WNOHANG | os.WNOWAIT
 """The options of waitid(2) that look for an exited child, without blocking or reaping."""
 _MAX_MESSAGE_BYTES = 4096
+_CANNOT_FORK = b"cannot fork"
 _TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 
 
@@ -110,7 +111,7 @@ class Reaper:
     def __init__(self, keeper_pid: int, reports: int) -> None:
         """Take the read end of the reaper's pipe, and wait until the command's process exists.
 
-        Raises ChildProcessError if the reaper has failed.
+        Raises ChildProcessError if the reaper has failed, or BlockingIOError if it cannot fork.
         """
         self.keeper_pid = keeper_pid
         """The child process, which the caller must wait for after `release`."""
@@ -118,6 +119,8 @@ class Reaper:
         """A descriptor that is readable once `wait` would not block."""
         if not (message := os.read(reports, len(_pid_message(0, 0)))):
             raise ChildProcessError(0, "its process was killed before it began")
+        if message == _CANNOT_FORK:
+            raise BlockingIOError
         self.pid, self.command_pid = map(int, message.split())
 
     def wait(self) -> Ending:
@@ -157,8 +160,12 @@ def fork_from_reaper(kvtop_pid: int, reports: int) -> None:
     ``reports`` is the write end of the pipe for `Reaper`.
     """
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-    keeper_pid = _fork_below(lambda child: _keep(kvtop_pid, child, reports))
-    reaper_pid = _fork_below(lambda child: _reap(kvtop_pid, keeper_pid, child, reports))
+    try:
+        keeper_pid = _fork_below(lambda child: _keep(kvtop_pid, child, reports))
+        reaper_pid = _fork_below(lambda child: _reap(kvtop_pid, keeper_pid, child, reports))
+    except BlockingIOError:
+        os.write(reports, _CANNOT_FORK)
+        os._exit(1)
     os.close(reports)
     die_with_parent(reaper_pid)
     signal.pthread_sigmask(signal.SIG_SETMASK, mask)

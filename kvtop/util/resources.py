@@ -110,8 +110,8 @@ def explain_shortage(error: BaseException | None) -> str:
 def report_fatal_shortage(error: BaseException) -> bool:
     """If a lack of resources has caused an error that ends kvtop, explain it and return True.
 
-    Under a ulimit on memory, nothing is printed after it, because Python would report each
-    finalizer that lacks memory too.
+    Under a ulimit on memory or a low one on files, nothing is printed after it, because Python
+    would report each finalizer that fails too.
     """
     if isinstance(error, MemoryError):
         # The frames of the failed calls still hold the data that has used up the memory.
@@ -120,7 +120,7 @@ def report_fatal_shortage(error: BaseException) -> bool:
     if not (shortage := explain_shortage(error)):
         return False
     print(f"kvtop: {shortage}", file=sys.stderr, flush=True)
-    if memory_ulimits():
+    if memory_ulimits() or open_file_limit() < _DEFAULT_OPEN_FILES:
         sys.stderr = sys.__stderr__ = None  # type: ignore[misc]
     return True
 

@@ -48,6 +48,26 @@ async def probe():
 process_tree.probe = probe
 sys.exit(main())
 """
+RUNS_OUT_OF_PROCESSES_ONCE_PERF_RUNS = """
+import sys
+from kvtop.__main__ import main
+from kvtop.collectors.perf.control import Control
+
+async def run(self):
+    raise BlockingIOError
+
+Control.run = run
+sys.exit(main())
+"""
+CANNOT_FORK_IN_THE_LAUNCHER = """
+import sys
+from kvtop.__main__ import main
+from kvtop.collectors import command
+
+fails = "import os\\ndef fork(): raise BlockingIOError\\nos.fork = fork"
+command._LAUNCHER = fails + command._LAUNCHER
+sys.exit(main())
+"""
 HAS_ROOM_ONLY_FOR_A_THREADS_STACK = """
 import re, resource, sys, threading
 from kvtop.__main__ import main
@@ -83,7 +103,7 @@ def assert_refused(result: subprocess.CompletedProcess[str], remedy: str) -> Non
     assert remedy in line
 
 
-@pytest.mark.parametrize("limit", ["-n 8", "-n 12", "-n 20", "-v 60000", "-d 30000"])
+@pytest.mark.parametrize("limit", ["-n 5", "-n 8", "-n 12", "-n 20", "-v 60000", "-d 30000"])
 def test_a_limit_that_is_too_low_is_named(limit: str, attach: list[str]) -> None:
     result = run_after(f"ulimit {limit}", *KVTOP, *attach)
 
@@ -164,9 +184,15 @@ def test_the_start_ends_if_perf_cannot_get_descriptors(attach: list[str]) -> Non
     assert_refused(result, "limit of open files")
 
 
-def test_a_shortage_before_the_command_starts_is_the_only_message() -> None:
-    script = RUNS_OUT_OF_THREADS_BEFORE_THE_COMMAND
-
+@pytest.mark.parametrize(
+    "script",
+    [
+        pytest.param(RUNS_OUT_OF_THREADS_BEFORE_THE_COMMAND, id="probe"),
+        pytest.param(CANNOT_FORK_IN_THE_LAUNCHER, id="launcher"),
+        pytest.param(RUNS_OUT_OF_PROCESSES_ONCE_PERF_RUNS, id="control", marks=needs_perf),
+    ],
+)
+def test_a_shortage_before_the_command_starts_is_the_only_message(script: str) -> None:
     result = run_after("true", sys.executable, "-c", script, "--once", "--", "true")
 
     assert_refused(result, "ulimit -u")
