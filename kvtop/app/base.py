@@ -247,6 +247,10 @@ class _Palette(DismissesOnce, CommandPalette):
         return any(options.scrollable_content_region for options in self.query(CommandList))
 
     @override
+    def _start_busy_countdown(self) -> None:
+        """Show no busy indicator. Textual fails to hide it if the palette has just been closed."""
+
+    @override
     def _refresh_command_list(
         self, command_list: CommandList, commands: list[PaletteRow], clear_current: bool
     ) -> None:

@@ -5,12 +5,13 @@ Each case was found by sending random keys.
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 
 import pytest
 from rich.style import Style
 from textual import events
-from textual.command import CommandList
+from textual.command import CommandList, CommandPalette
 from textual.containers import VerticalScroll
 from textual.widgets._toast import Toast
 
@@ -144,3 +145,27 @@ async def test_a_click_on_a_command_that_is_no_longer_listed_is_dropped(tmp_path
         await run.pilot.pause()
 
         assert run.app.screen is palette
+
+
+async def test_a_slow_palette_has_no_busy_indicator_to_hide_when_it_closes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    is_overdue = asyncio.Event()
+
+    async def search(provider, query):
+        await asyncio.sleep(3 * CommandPalette._BUSY_COUNTDOWN)
+        is_overdue.set()
+        await asyncio.Future()
+        yield
+
+    monkeypatch.setattr("kvtop.app.base._CommandProvider.search", search)
+    run = Run(tmp_path)
+    async with run.app.run_test(size=(120, 40)) as run.pilot:
+        await run.press("?")
+        await until(lambda: run.app.screen.query_one(CommandList).option_count)
+        monkeypatch.setattr(CommandPalette, "_start_no_matches_countdown", lambda *_: None)
+
+        await run.pilot.press("f")
+        await until(is_overdue.is_set)
+
+        assert not run.app.screen._show_busy
