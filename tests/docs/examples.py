@@ -204,7 +204,7 @@ HELP_EXAMPLES = {
         r"(?s)\A(?!.*SIGKILL).*recorded .* in .*now/cluster\.write\.8\.kvtop",
         {"now/cluster.write.8.svg": r"(?s)<svg.*KvServer"},
         replace={"--profile now": f"--profile now -- {_BRIEFLY}"},
-        marks=[SLOW],
+        marks=[SLOW, pytest.mark.alone],  # The cluster and kvtop need all CPUs.
     ),
     "kvtop bench cluster -- --help": Expected(r"(?s)usage: kvtop bench.*--rigorous"),
     # kvtop FILE
