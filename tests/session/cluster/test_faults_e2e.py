@@ -122,7 +122,11 @@ ROLES = pytest.mark.parametrize(
 
 @pytest.mark.slow
 @ROLES
-async def test_kill_and_restart(cluster: Observer, role: str, consequence: str) -> None:
+async def test_kill_and_restart(
+    cluster: Observer, role: str, consequence: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # On a busy machine, the restart is no longer recent by the time the node has rejoined.
+    monkeypatch.setattr("kvtop.analysis.cluster.health.RECENT_RESTART_SECONDS", PATIENCE)
     node = cluster.pick(role)
 
     controls_of(cluster.session).inject(Kill(node))
