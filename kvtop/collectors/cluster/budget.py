@@ -8,6 +8,7 @@ burst of 0.25 s is spent, a response that takes 0.15 s to parse is followed by 3
 
 from __future__ import annotations
 
+import gc
 import threading
 import time
 import types
@@ -56,11 +57,11 @@ class MemberBudget:
     @contextmanager
     def charging(self) -> Iterator[None]:
         """Charge the CPU time of a block, which must not await anything."""
-        began = time.thread_time()
+        began = _seconds_of_own_work()
         try:
             yield
         finally:
-            self.charge(time.thread_time() - began)
+            self.charge(max(0.0, _seconds_of_own_work() - began))
 
     def call[Result](self, function: Callable[..., Result], *arguments: object) -> Result:
         """Call a function and charge its CPU time. Pass this method to `asyncio.to_thread`."""
@@ -83,3 +84,14 @@ class MemberBudget:
                 interruption = None
             except BaseException as error:  # Pass a cancellation or a timeout on to the coroutine.
                 interruption = error
+
+
+def _seconds_of_own_work() -> float:
+    """Return this thread's CPU time, minus the time of garbage collections of older generations.
+
+    Such a collection scans all of kvtop's data, and can begin in any code. If a member were charged
+    for it, that member would not be polled for many seconds.
+    """
+    _, *older = gc.get_stats()
+    seconds_collecting: float = sum(generation["duration"] for generation in older)
+    return time.thread_time() - seconds_collecting
