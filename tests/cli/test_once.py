@@ -19,7 +19,8 @@ from kvtop.analysis.cpu_profile import native_profile
 from kvtop.cli.headless.loop import print_reports
 from kvtop.cli.main import main
 from kvtop.config.settings import Config
-from kvtop.formats.recording.reader import Recording
+from kvtop.formats.recording.reader import Recording, RecordingError
+from kvtop.model.events import ProcessActivity
 from kvtop.util.formatting import size_text
 from tests.collectors.helpers import KVTOP, SPIN, kvtop
 from tests.environment import needs_perf
@@ -168,6 +169,13 @@ def test_a_command_is_recorded_from_start_to_end(tmp_path: Path) -> None:
     assert not pid or not Path(f"/proc/{pid}").exists()
 
 
+def has_measurements(file: Path) -> bool:
+    try:
+        return any(isinstance(event, ProcessActivity) for event in Recording.open(file).events())
+    except RecordingError:  # It has no header yet.
+        return False
+
+
 @pytest.mark.live
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_signal_leaves_a_complete_recording(number: signal.Signals, tmp_path: Path) -> None:
@@ -175,8 +183,8 @@ def test_a_signal_leaves_a_complete_recording(number: signal.Signals, tmp_path: 
     command = [*KVTOP, "record", "--json", "-o", str(file), "--attach", str(os.getpid())]
     running = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     deadline = time.monotonic() + 60
-    while time.monotonic() < deadline and not (file.exists() and file.stat().st_size > 3000):
-        assert running.poll() is None
+    while not has_measurements(file):
+        assert running.poll() is None and time.monotonic() < deadline
         sum(range(100_000))
     running.send_signal(number)
     out, _ = running.communicate(timeout=30)

@@ -118,7 +118,7 @@ def test_threads_start_with_an_unlimited_stack_under_a_limit_on_memory(attach: l
 
 @pytest.mark.parametrize("limit", ["-v 150000", "-d 80000", "-t 1"])
 def test_a_limit_that_stops_the_reading_of_a_file_is_named(limit: str) -> None:
-    stacks = "seq -f 'main;work%.0f 1' inf"
+    stacks = "seq -f 'main;work%0100.0f 1' inf"  # Long names use up memory before CPU time.
     if limit.startswith("-t"):
         stacks = r"seq -f $'app 7 %.0f.5: 1 cpu-clock:\n\t11a2 main (/app)\n' inf"
     preparation = f"exec < <({stacks} 2> /dev/null) && ulimit {limit}"

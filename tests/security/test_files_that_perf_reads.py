@@ -70,11 +70,11 @@ def test_a_debug_link_to_a_private_file_reveals_no_names(sandbox: Sandbox) -> No
     assert names_in_run(f"{AS_ATTACKER} attacker/app") == set()
 
 
-async def unfolded(*command: str) -> str:
-    """Return the perf.unfold of a busy program."""
+async def unfolded(*command: str, function: str = "") -> str:
+    """Return the perf.unfold of a busy program, once it has been sampled in ``function``."""
     with processes([*AS_ATTACKER.split(), *command]) as (program,):
         async with live([program.pid]) as run:
-            await run.next_samples(30, lambda sample: True)
+            await run.next_samples(30, lambda sample: function in " ".join(run.symbols(sample)))
             with existing_directory(Path("root")) as directory:
                 await write_script_text(run.record.window, 0.0, run.record.substitutes, directory)
     return Path("root/perf.unfold").read_text()  # noqa: ASYNC240
@@ -94,8 +94,9 @@ async def test_a_debug_link_reveals_no_names_in_perf_unfold(sandbox: Sandbox) ->
 @needs_tool("node")
 async def test_perf_unfold_has_the_names_in_a_perf_map() -> None:
     script = "function spin() { for (let i = 0; i < 1e6; i++); } for (;;) spin()"
+    command = "env", "-C", "attacker", "node", "--perf-basic-prof", "-e", script
 
-    text = await unfolded("env", "-C", "attacker", "node", "--perf-basic-prof", "-e", script)
+    text = await unfolded(*command, function="spin")
 
     assert re.search(r"spin .*\(/tmp/perf-\d+\.map\)", text)
 
