@@ -52,6 +52,7 @@ static __always_inline void note_arrival(struct connection *connection, u32 seq)
 {
 	if (seq != connection->arrival.seq)
 		connection->previous_arrival = connection->arrival;
+	barrier();  // `take_arrival` must find the old arrival in one place or the other.
 	connection->arrival = (struct arrival){bpf_ktime_get_ns(), seq};
 }
 
@@ -66,18 +67,24 @@ static __always_inline u64 take_arrival(struct transfer *transfer, struct connec
 {
 	u32 seq = transfer->family == AF_UNIX ? 0 : message_id(transfer);
 	struct arrival *arrival = &connection->arrival;
+	// Work on a copy, because another CPU may be noting the next segment right now.
+	struct arrival seen = *arrival;
 
-	if (transfer->family != AF_UNIX && !is_arrival_of(arrival, seq) && is_subflow(transfer->sk))
-		seq = arrival->seq;
-	if (!is_arrival_of(arrival, seq) && is_arrival_of(&connection->previous_arrival, seq))
+	barrier();
+	if (transfer->family != AF_UNIX && !is_arrival_of(&seen, seq) && is_subflow(transfer->sk))
+		seq = seen.seq;
+	bool is_replaced = !is_arrival_of(&seen, seq) || seen.time > transfer->now;
+	if (is_replaced && is_arrival_of(&connection->previous_arrival, seq)) {
 		arrival = &connection->previous_arrival;
-	u64 arrived = arrival->time;
+		seen = *arrival;
+	}
+	u64 arrived = seen.time;
 
 	arrival->time = 0;
 	if (arrived < config->exchanges_since && connection->last_transfer < config->exchanges_since &&
 	    transfer->is_server && transfer->family != AF_UNIX)
 		return latest_arrival(transfer->sk, transfer->now, config);
-	if (arrived < config->exchanges_since || arrived > transfer->now || !is_arrival_of(arrival, seq))
+	if (arrived < config->exchanges_since || arrived > transfer->now || !is_arrival_of(&seen, seq))
 		return transfer->now;
 	return arrived;
 }
