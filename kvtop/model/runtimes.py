@@ -26,6 +26,9 @@ class Runtime(NamedTuple):
     event_loop: str = ""
     """The native function shown for the main thread when it runs no script code, such as
     ``uv_run``."""
+    is_unwound: bool = False
+    """Whether its frames are on the native stack. No sample can then be taken without the sampler's
+    helper process."""
     prefers_perf_map: bool = False
     """Whether to skip the runtime sampler and rely on perf if the process writes a perf map."""
     is_single_threaded: bool = False
@@ -44,9 +47,10 @@ NODE = Runtime(
     name="node",
     title="JavaScript",
     event_loop="uv_run",
+    is_unwound=True,
     prefers_perf_map=True,
 )
-JAVA = Runtime("java", symbol="gHotSpotVMStructs", name="java", title="Java")
+JAVA = Runtime("java", symbol="gHotSpotVMStructs", name="java", title="Java", is_unwound=True)
 PHP = Runtime("php", symbol="zend_execute", name="php", title="PHP", is_single_threaded=True)
 RUBY = Runtime("ruby", symbol="ruby_init", name="ruby", title="Ruby", shares_lock_futex=True)
 

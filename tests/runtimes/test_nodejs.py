@@ -98,12 +98,24 @@ ways[process.argv[2]]();
 async def test_half_a_second_of_work_before_the_exit_is_named(way: str, tmp_path: Path) -> None:
     (tmp_path / "app.js").write_text(SHORT_PROGRAM)
     samples = RuntimeSamples()
-    collector = RuntimeDriver(samples.table, [])
+    collector = RuntimeDriver(samples.table, [], is_command=True)
 
     async with running(collector, samples.emit):
+        await collector.wait_until_ready()
         with processes(["node", str(tmp_path / "app.js"), way]) as (node,):
             collector.follow([node.pid])
             await until(lambda: node.poll() is not None)
         await collector.finish(within=60)
 
     assert any("spin" in samples.functions(sample) for sample in samples.of(ON_CPU))
+
+
+@needs_tool("node")
+async def test_the_helper_starts_together_with_the_sampler() -> None:
+    samples = RuntimeSamples()
+    with processes(["node", "-e", "setInterval(() => {}, 1000)"]) as (node,):
+        collector = RuntimeDriver(samples.table, [node.pid])
+        async with running(collector, samples.emit):
+            await until(lambda: bool(collector.child_pids))
+
+            assert len(collector.child_pids) == 2
