@@ -27,8 +27,8 @@ class Runtime(NamedTuple):
     """The native function shown for the main thread when it runs no script code, such as
     ``uv_run``."""
     is_unwound: bool = False
-    """Whether its frames are on the native stack. No sample can then be taken without the sampler's
-    helper process."""
+    """Whether the runtime's frames are on the native stack. Sampling such a runtime always needs
+    the sampler's helper process."""
     prefers_perf_map: bool = False
     """Whether to skip the runtime sampler and rely on perf if the process writes a perf map."""
     is_single_threaded: bool = False
