@@ -60,12 +60,28 @@ def _chance_links(
             is_forwarded = bool(call.name) and call.name == request.name
             if is_usual or is_forwarded or index.blocks_thread(call):
                 continue
-            if call.parent != request.id or not _stays_busy(index, call, until=acted_at):
+            has_both_hints = call.parent == request.id and _stays_busy(index, call, until=acted_at)
+            if not has_both_hints or _has_rival(index, request, call, until=acted_at):
                 yield request, call
 
 
 def _callee(call: ObservedExchange) -> tuple[str, str]:
     return call.endpoint, call.name
+
+
+def _has_rival(
+    index: BatchIndex, request: ObservedExchange, call: ObservedExchange, until: float
+) -> bool:
+    """Return whether a response was first followed by an answer of another route, with no call.
+
+    A loop that wakes up late finds the response ready together with the timers of other requests,
+    and answers all of them without a pause.
+    """
+    return any(
+        other.name != request.name and not index.calls_of(other)
+        for other in index.on_thread(call.last_thread, call.read, until, is_call=False)
+        if other.read <= call.began and other.responded < until
+    )
 
 
 def _stays_busy(index: BatchIndex, call: ObservedExchange, until: float) -> bool:

@@ -23,6 +23,10 @@ class Loop:
     def __init__(self):
         self._exchanges = []
 
+    @property
+    def next_id(self):
+        return len(self._exchanges) + 1
+
     def serves(self, name, began, ended, read=None, **fields):
         return self._add(False, began, read or began, ended, "port 80", name, **fields)
 
@@ -30,7 +34,7 @@ class Loop:
         return self._add(True, began, ended, ended, "10.0.0.5:80", "GET /stock", **fields)
 
     def _add(self, is_call, began, read, ended, *names, **fields):
-        number, times = len(self._exchanges) + 1, (began, read, ended, ended)
+        number, times = self.next_id, (began, read, ended, ended)
         exchange = ObservedExchange(number, is_call, PID, PID, PID, *times, *names, **fields)
         self._exchanges.append(exchange)
         return number
@@ -89,3 +93,24 @@ def test_a_rare_call_that_both_hints_agree_on_is_kept():
     loop.calls(5.0, 5.04, parent=request)
 
     assert loop.requests_with_a_call() == {STATUS: 1}
+
+
+def test_a_late_loop_that_answers_several_requests_gives_the_call_to_the_first():
+    loop = with_status_requests()
+    for second in range(2, 5):
+        loop.serves(
+            ORDERS, second, second + 0.05, previous=loop.calls(second + 0.01, second + 0.05)
+        )
+    call = loop.calls(1.01, 1.08, parent=loop.next_id + 1)
+    loop.serves(STATUS, 1.001, 1.08002, previous=call)
+    loop.serves(ORDERS, 1.0, 1.08001, previous=call)
+
+    assert loop.requests_with_a_call() == {ORDERS: 4}
+
+
+def test_a_call_is_left_unattributed_if_another_route_is_answered_first_and_has_no_hint():
+    loop = with_status_requests()
+    loop.serves(ORDERS, 1.0, 1.08001)
+    loop.calls(1.01, 1.08, parent=loop.serves(STATUS, 1.001, 1.08002))
+
+    assert loop.requests_with_a_call() == {}
