@@ -21,9 +21,6 @@ from kvtop.analysis.requests.observed import BatchIndex
 from kvtop.model.events import KernelState, ObservedExchange, RequestObservations
 from kvtop.model.events.exchanges import MIN_SECONDS_TO_FOLLOW
 
-_HINTS = 2
-"""How many hints a call has. If the link of one is removed, that of the other takes its place."""
-
 
 def remove_chance_links(index: BatchIndex, batch: RequestObservations) -> None:
     """Unlink each request and call of a batch that are linked without sufficient evidence."""
@@ -32,10 +29,8 @@ def remove_chance_links(index: BatchIndex, batch: RequestObservations) -> None:
     for request in batch.exchanges:
         if not request.is_call and request.pid in callers and index.may_share_thread(request):
             by_route[request.pid, request.name].append(request)
-    for _ in range(_HINTS):
-        links = [link for requests in by_route.values() for link in _chance_links(index, requests)]
-        if not links:
-            return
+    # If the link of one hint is removed, that of the next takes its place.
+    while links := [link for route in by_route.values() for link in _chance_links(index, route)]:
         for request, call in links:
             index.remove_link(request, call)
 

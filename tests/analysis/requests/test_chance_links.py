@@ -114,3 +114,18 @@ def test_a_call_is_left_unattributed_if_another_route_is_answered_first_and_has_
     loop.calls(1.01, 1.08, parent=loop.serves(STATUS, 1.001, 1.08002))
 
     assert loop.requests_with_a_call() == {}
+
+
+def test_a_call_is_not_passed_on_to_each_request_that_a_late_loop_answers():
+    loop = with_status_requests()
+    for second in range(2, 7):
+        loop.serves(
+            ORDERS, second, second + 0.05, previous=loop.calls(second + 0.01, second + 0.05)
+        )
+    call = loop.calls(1.01, 1.08, parent=loop.next_id + 1)
+    loop.serves(STATUS, 1.009, 1.08004, previous=call)
+    loop.serves(STATUS, 1.0, 1.08001, previous=call)
+    loop.serves(STATUS, 1.002, 1.08002, previous=call)
+    loop.serves(ORDERS, 1.004, 1.08003, previous=call)
+
+    assert loop.requests_with_a_call() == {ORDERS: 6}
