@@ -21,6 +21,7 @@ from textual.command import CommandList, CommandPalette, DiscoveryHit, Hit, Hits
 from textual.dom import NoScreen
 from textual.driver import Driver
 from textual.drivers.linux_driver import LinuxDriver
+from textual.errors import NoWidget
 from textual.theme import ThemeProvider
 from textual.worker import WorkerFailed
 
@@ -237,6 +238,14 @@ class _Palette(DismissesOnce, CommandPalette):
         # Skip mounting if the palette has already been closed, or has no list because the
         # application is exiting.
         if self not in self.app.screen_stack or not self.query(CommandList):
+            event.prevent_default()
+
+    @override
+    def _on_click(self, event: events.Click) -> None:  # type: ignore[override]
+        """Ignore a click on a place that is gone, because the terminal has shrunk since."""
+        try:
+            self.get_widget_at(event.screen_x, event.screen_y)
+        except NoWidget:
             event.prevent_default()
 
     @override

@@ -147,6 +147,23 @@ async def test_a_click_on_a_command_that_is_no_longer_listed_is_dropped(tmp_path
         assert run.app.screen is palette
 
 
+async def test_a_click_beside_the_palette_closes_it_unless_the_terminal_has_shrunk(
+    tmp_path: Path,
+) -> None:
+    run = Run(tmp_path)
+    async with run.app.run_test(size=(120, 40)) as run.pilot:
+        await run.press("?")
+        palette = run.app.screen
+
+        palette.post_message(events.Click(palette, 138, 0, 0, 0, 1, False, False, False, 138, 0))
+        await run.pilot.pause()
+        assert run.app.is_running
+        assert run.app.screen is palette
+
+        await run.pilot.click(offset=(0, 39))
+        await until(lambda: run.app.screen is not palette)
+
+
 async def test_a_slow_palette_has_no_busy_indicator_to_hide_when_it_closes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
