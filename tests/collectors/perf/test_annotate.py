@@ -158,7 +158,13 @@ async def test_the_hot_line_of_a_real_program_is_found(program: Path) -> None:
     assert source.samples[HOT_LINE] >= 0.9 * listing.samples >= 0.9 * 150
     assert source.weight == sum(i.samples for i in listing.instructions) == listing.samples
     assert source.first == 8
-    stacks = Counter(sample.stack for sample in output.samples if sample.time <= now)
+    # A listing has only the function's own samples, and none of an interrupt handler above it.
+    stacks = Counter(
+        sample.stack
+        for sample in output.samples
+        if sample.time <= now
+        if all(frame.kind is not FrameKind.KERNEL for frame in output.table.resolved(sample.stack))
+    )
     assert listing.samples <= function_in(output.table, stacks, spin).total <= 1.1 * listing.samples
     assert max(listing.instructions, key=lambda i: i.samples).line == HOT_LINE
     assert recent.seconds == pytest.approx(0.4) and listing.seconds is not None
