@@ -21,6 +21,9 @@ from kvtop.analysis.requests.observed import BatchIndex
 from kvtop.model.events import KernelState, ObservedExchange, RequestObservations
 from kvtop.model.events.exchanges import MIN_SECONDS_TO_FOLLOW
 
+_HINTS = 2
+"""How many hints a call has. If the link of one is removed, that of the other takes its place."""
+
 
 def remove_chance_links(index: BatchIndex, batch: RequestObservations) -> None:
     """Unlink each request and call of a batch that are linked without sufficient evidence."""
@@ -29,8 +32,10 @@ def remove_chance_links(index: BatchIndex, batch: RequestObservations) -> None:
     for request in batch.exchanges:
         if not request.is_call and request.pid in callers and index.may_share_thread(request):
             by_route[request.pid, request.name].append(request)
-    # If the link of one hint is removed, that of the next takes its place.
-    while links := [link for route in by_route.values() for link in _chance_links(index, route)]:
+    for _ in range(_HINTS):
+        links = [link for requests in by_route.values() for link in _chance_links(index, requests)]
+        if not links:
+            return
         for request, call in links:
             index.remove_link(request, call)
 
@@ -55,8 +60,10 @@ def _chance_links(
             is_forwarded = bool(call.name) and call.name == request.name
             if is_usual or is_forwarded or index.blocks_thread(call):
                 continue
-            has_both_hints = call.parent == request.id and _stays_busy(index, call, until=acted_at)
-            if not has_both_hints or _has_rival(index, request, call, until=acted_at):
+            if _has_rival(index, request, call, until=acted_at):
+                # The route's other answers after that response are coincidences too.
+                yield from ((other, call) for other in of_route)
+            elif call.parent != request.id or not _stays_busy(index, call, until=acted_at):
                 yield request, call
 
 
