@@ -359,6 +359,17 @@ def symbol_table(path: Path) -> SymbolTable | None:
         return named_functions(elf)
 
 
+def best_symbol_table(pid: int, path: str, elf: ElfFile) -> SymbolTable | None:
+    """Return the best symbol table: the object's own, its debug file's, or its exports."""
+    table = named_functions(elf)
+    with suppress(OSError, ElfError):
+        table = table or symbol_table(system_debug_file(elf.build_id()))
+    if table is None and elf.debug_link():
+        with suppress(OSError, ElfError), closing(ElfFile(open_debug_info(pid, path))) as debug:
+            table = named_functions(debug)
+    return table or named_functions(elf, ".dynsym", ".dynstr")
+
+
 def named_functions(
     elf: ElfFile, table: str = ".symtab", strings: str = ".strtab"
 ) -> SymbolTable | None:

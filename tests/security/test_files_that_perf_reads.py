@@ -8,18 +8,19 @@ import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from kvtop.collectors.perf import live_script
 from kvtop.collectors.perf.pipe import MmapRecord, as_record
 from kvtop.collectors.perf.rewriter.substitute_files import SubstituteFiles
 from kvtop.collectors.perf.rewriter.synthetic_records import file_id, make_mmap2
 from kvtop.collectors.perf.unfold import write_script_text
 from kvtop.linux.output_files import existing_directory
-from tests.collectors.helpers import KVTOP, kvtop, processes, read_line
+from tests.collectors.helpers import KVTOP, processes, read_line
 from tests.collectors.perf.test_record import live
 from tests.collectors.perf.test_substitute_files import ATTR
 from tests.environment import MOUNTS, needs, needs_perf, needs_tool
@@ -32,6 +33,12 @@ PROGRAM = """
 #include <time.h>
 __attribute__((noinline)) void NAME(void) { for (volatile int i = 0; i < 1000000; i++); }
 int main(void) { while (clock() < CLOCKS_PER_SEC * SECONDS) NAME(); }
+"""
+CRASHING = """
+#include <unistd.h>
+int *volatile nowhere;
+__attribute__((noinline)) void NAME(void) { *nowhere = 1; }
+int main(void) { usleep(500000); NAME(); }
 """
 BUILD_ID = "12" * 20
 AS_ATTACKER = f"setpriv --reuid {ATTACKER} --regid {ATTACKER} --clear-groups"
@@ -57,8 +64,9 @@ def add_debug_link(program: str, link: str | Path) -> None:
     subprocess.run(["objcopy", "--add-section", ".gnu_debuglink=link", program], check=True)
 
 
-def names_in_run(script: str) -> set[str]:
-    kvtop("--once", "--record", "root/run.kvtop", "--", "sh", "-c", script, check=True)
+def names_in_run(script: str, wrapper: Sequence[str] = ()) -> set[str]:
+    options = "--once", "--record", "root/run.kvtop", "--", "sh", "-c", script
+    subprocess.run([*wrapper, *KVTOP, *options], input=b"", capture_output=True, check=True)
     text = recorded_text(Path("root/run.kvtop"))
     assert '"SampleBatch"' in text and "/@kv" not in text
     return {name for name in ("own", "secret") if f"work_of_{name}" in text}
@@ -211,8 +219,73 @@ os.execvp(sys.argv[1], sys.argv[1:])
 """It runs a command under a seccomp filter that has a listener, as LXD does."""
 
 
+WITHOUT_BROKER = sys.executable, "-c", WITH_ANOTHER_LISTENER
+
+
+@pytest.mark.parametrize("name", ["app", "app (", "app ([", "app\nx"])
+def test_a_debug_link_reveals_no_names_without_a_broker(sandbox: Sandbox, name: str) -> None:
+    add_debug_link("attacker/app", sandbox.root_only / "secret")
+    Path("attacker/app").rename(f"attacker/{name}")
+
+    assert names_in_run(f"{AS_ATTACKER} 'attacker/{name}'", WITHOUT_BROKER) == set()
+
+
+def test_a_symlink_reveals_no_names_without_a_broker(sandbox: Sandbox) -> None:
+    Path("attacker/.debug").mkdir()
+    sandbox.plant("symlink", Path("attacker/.debug/app"), sandbox.root_only / "secret")
+
+    assert names_in_run(f"{AS_ATTACKER} attacker/app", WITHOUT_BROKER) == set()
+
+
+def test_the_targets_own_debug_file_gives_names_without_a_broker() -> None:
+    subprocess.run(["objcopy", "--add-gnu-debuglink=attacker/own", "attacker/app"], check=True)
+
+    assert names_in_run(f"{AS_ATTACKER} attacker/app", WITHOUT_BROKER) == {"own"}
+
+
+def test_a_cpp_function_is_named_as_by_perf_without_a_broker() -> None:
+    build("attacker/app", "own")
+    rename = "--redefine-sym", "work_of_own=_ZNK4shop4Cart5totalEi"
+    subprocess.run(["objcopy", *rename, "attacker/app"], check=True)
+
+    names_in_run(f"{AS_ATTACKER} attacker/app", WITHOUT_BROKER)
+
+    assert '"shop::Cart::total"' in recorded_text(Path("root/run.kvtop"))
+
+
+def test_the_stack_of_a_crash_reveals_no_names_without_a_broker(sandbox: Sandbox) -> None:
+    for path, name in ("root/secret", "secret"), ("attacker/app", "own"):
+        compile_c(CRASHING, Path(path), "-g0", f"-DNAME=work_of_{name}", "-Wl,--build-id=none")
+    subprocess.run(["strip", "attacker/app"], check=True)
+    add_debug_link("attacker/app", sandbox.root_only / "secret")
+    command = "--once", "--", *AS_ATTACKER.split(), "attacker/app"
+
+    result = subprocess.run(
+        [*WITHOUT_BROKER, *KVTOP, *command], capture_output=True, text=True, check=False
+    )
+
+    output = result.stdout + result.stderr
+    assert "SIGSEGV" in output and "work_of_secret" not in output
+
+
+@pytest.mark.parametrize(("link", "names"), [("../root/secret", set()), ("own", {"own"})])
+async def test_perf_unfold_has_only_the_targets_names_without_a_broker(
+    monkeypatch: pytest.MonkeyPatch, link: str, names: set[str]
+) -> None:
+    monkeypatch.setattr(live_script, "can_broker_opens", lambda: False)
+    build("root/secret", "secret", seconds=60)
+    build("attacker/own", "own", seconds=60)
+    subprocess.run(["objcopy", "--strip-all", "attacker/own", "attacker/app"], check=True)  # noqa: ASYNC221
+    add_debug_link("attacker/app", link)
+
+    text = await unfolded("attacker/app")
+
+    assert "/attacker/app)" in text
+    assert set(re.findall(r"work_of_(\w+)", text)) == names
+
+
 def test_functions_have_names_where_the_kernel_refuses_a_second_listener() -> None:
-    command = [sys.executable, "-c", WITH_ANOTHER_LISTENER, *KVTOP, "--once", "--", "attacker/own"]
+    command = [*WITHOUT_BROKER, *KVTOP, "--once", "--", "attacker/own"]
 
     result = subprocess.run(command, capture_output=True, text=True, check=True)
 

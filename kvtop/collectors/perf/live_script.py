@@ -23,6 +23,7 @@ async def start_live_script(
     """Start a perf script that ends with ``stack``. Raises OSError.
 
     If a broker is returned, perf can read only the files that it gets under `OpenBroker.tagged`.
+    Without one, root must not use perf's names for user code: see `SubstituteFiles.trusts_perf`.
     """
     # Pin the size of the stdout buffer: glibc uses the page size, which may be larger.
     buffered = ["stdbuf", f"-o{BYTES_HELD_BY_PERF_SCRIPT}"] if shutil.which("stdbuf") else []
@@ -35,5 +36,6 @@ async def start_live_script(
             script = await Child.spawn(command, stdin=stdin, stdout=stdout, before_exec=confine)
             stack.enter_context(resources.pop_all())
             return await stack.enter_async_context(script), broker
+    files.trusts_perf = os.geteuid() != 0
     script = await Child.spawn(command, stdin=stdin, stdout=stdout)
     return await stack.enter_async_context(script), None

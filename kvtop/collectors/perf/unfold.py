@@ -8,9 +8,9 @@ from __future__ import annotations
 import asyncio
 import os
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AsyncExitStack, suppress
-from functools import cache
+from functools import cache, lru_cache
 from typing import BinaryIO
 
 from kvtop.collectors.perf import pipe
@@ -19,16 +19,20 @@ from kvtop.collectors.perf.live_script import start_live_script
 from kvtop.collectors.perf.rewriter.raw_buffer import RawSampleBuffer
 from kvtop.collectors.perf.rewriter.substitute_files import SubstituteFiles
 from kvtop.collectors.perf.rewriter.synthetic_records import is_anonymous_code, with_tagged_paths
-from kvtop.collectors.perf.script.parser import SCRIPT_OPTIONS
+from kvtop.collectors.perf.script.frames import REGULAR_LINE, FrameParser
+from kvtop.collectors.perf.script.parser import IDS_AND_TIME, SCRIPT_OPTIONS
 from kvtop.collectors.perf.stream import open_pipe
 from kvtop.linux.memfd import memfd_create
 from kvtop.linux.open_broker import OpenBroker, without_tag
 from kvtop.linux.output_files import OutputDirectory
 from kvtop.linux.subprocesses import write_all
+from kvtop.linux.tools import perf_version
+from kvtop.model.profile.stacks import StackTable
 from kvtop.symbols.aliases import without_alias
 from kvtop.symbols.perf_map import has_perf_map
 
 _OBJECT_OF_FRAME = re.compile(rb"(?<= \()/.*(?=\)$)")
+_MAX_CACHED_LINES = 50_000
 
 
 async def write_script_text(
@@ -51,8 +55,9 @@ async def write_script_text(
         if await script.wait():
             raise OSError(explain(script.stderr).message)
         printed.seek(0)
+        lines = printed if files.trusts_perf else _with_own_names(printed, files)
         with directory.new_file("perf.unfold") as file:
-            await asyncio.to_thread(_copy_with_original_paths, printed, file, files.names)
+            await asyncio.to_thread(_copy_with_original_paths, lines, file, files.names)
 
 
 def _for_script(
@@ -73,7 +78,23 @@ def _for_script(
             yield data if broker is None else with_tagged_paths(data, attr, broker.tagged)
 
 
-def _copy_with_original_paths(printed: BinaryIO, file: BinaryIO, names: Mapping[str, str]) -> None:
+def _with_own_names(printed: Iterable[bytes], files: SubstituteFiles) -> Iterator[bytes]:
+    """Yield perf's lines, with the names that the targets can read themselves. This blocks."""
+    frames = FrameParser(StackTable(), None, _MAX_CACHED_LINES, files.new_symbols(), None)
+    frames.set_perf_version(perf_version())
+    with_own_name = lru_cache(_MAX_CACHED_LINES)(frames.with_own_name)
+    pid = 0
+    for line in map(os.fsdecode, printed):
+        if REGULAR_LINE.match(line):
+            yield os.fsencode(with_own_name(line.removesuffix("\n"), pid) + "\n")
+        else:
+            pid = int(ids[1]) if (ids := IDS_AND_TIME.search(line)) else pid
+            yield os.fsencode(line)
+
+
+def _copy_with_original_paths(
+    printed: Iterable[bytes], file: BinaryIO, names: Mapping[str, str]
+) -> None:
     @cache
     def original(printed_path: bytes) -> bytes:
         path = without_tag(os.fsdecode(printed_path))

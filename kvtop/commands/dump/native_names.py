@@ -6,7 +6,6 @@ import time
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Collection, Iterator
-from contextlib import closing, suppress
 from functools import cache
 
 from msgspec import Struct
@@ -20,14 +19,9 @@ from kvtop.model.profile.stacks import StackTable
 from kvtop.model.thread_dump import SeenStack
 from kvtop.symbols.dwarf.reader import DwarfReader, missing_lines_note
 from kvtop.symbols.elf import (
-    ElfError,
     ElfFile,
-    SymbolTable,
-    named_functions,
-    open_debug_info,
+    best_symbol_table,
     read_object,
-    symbol_table,
-    system_debug_file,
 )
 from kvtop.symbols.gopclntab import SCHEDULER_ROOT, go_frames, go_table
 from kvtop.symbols.objects import CodeAddress, ObjectSymbols
@@ -83,7 +77,7 @@ class NativeNames:
 
             The result maps each of them to its link-time address.
             """
-            go, functions = go_table(elf), cache(lambda: _functions(pid, path, elf))
+            go, functions = go_table(elf), cache(lambda: best_symbol_table(pid, path, elf))
             without_line = {}
             for code in codes:
                 if (linked := elf.address(code.address)) is None or self._is_late:
@@ -148,14 +142,3 @@ def _code_addresses(
                     reader = readers.setdefault((context, device, inode, file), pid)
                     code = CodeAddress(reader, file, address - start + offset, raw=False)
             yield (pid, address), code
-
-
-def _functions(pid: int, path: str, elf: ElfFile) -> SymbolTable | None:
-    """Return the best symbol table: the object's own, its debug file's, or its exports."""
-    table = named_functions(elf)
-    with suppress(OSError, ElfError):
-        table = table or symbol_table(system_debug_file(elf.build_id()))
-    if table is None and elf.debug_link():
-        with suppress(OSError, ElfError), closing(ElfFile(open_debug_info(pid, path))) as debug:
-            table = named_functions(debug)
-    return table or named_functions(elf, ".dynsym", ".dynstr")

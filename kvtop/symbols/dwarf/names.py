@@ -38,7 +38,7 @@ _TOKEN = re.compile(
 )
 """Matches one token of a demangled name. An operator's name is a single token, despite its brackets
 and spaces."""
-_QUALIFIERS_OR_ABI_TAG = re.compile(r"(?<=\))( const| volatile| &&?)+(?=$|::)|\[abi:\w+\]")
+_QUALIFIERS_OR_ABI_TAG = re.compile(r"(?<=\))( const| volatile| &&?)+(?=$|::|\.)|\[abi:\w+\]")
 _FROM_FIRST_LAMBDA = re.compile(r"(^|::)(\{lambda|\$_\d).*")
 _RUST_CLOSURE = re.compile(r"\{(closure|async_block|async_fn)#\d+\}")
 _RUST_CLOSURE_SUFFIX = re.compile(r"(::(\{\{closure\}\}|\{closure#\d+\}))+$")

@@ -82,7 +82,11 @@ async def crash_frames(
         records = await asyncio.to_thread(
             _mapping_records, pid, mappings, substitutes, held, names, reported
         )
-        symbols = ObjectSymbols(was_replaced=substitutes.was_replaced, mappings=reported)
+        symbols = ObjectSymbols(
+            was_replaced=substitutes.was_replaced,
+            mappings=reported,
+            trusts_perf=lambda: substitutes.trusts_perf,
+        )
         symbols.set_perf_version(perf_version)
         text = await _printed_stack(b"".join(records), _sample(fatal, mappings), substitutes)
         lines = [line for line in reversed(text.split("\n")) if line.startswith("\t")]

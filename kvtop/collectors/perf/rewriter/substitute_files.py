@@ -114,6 +114,9 @@ class SubstituteFiles:
         self.names: dict[str, str] = {}
         """Maps the /proc path that perf script prints for a substitute file to the original
         path."""
+        self.trusts_perf = True
+        """False once a perf script opens files as root. It may then name a target's functions after
+        a debug file that the target may not read."""
         self._total_bytes = 0
         self._perf_enters_containers = has_capabilities(CAP_SYS_ADMIN)
         self._own_namespace = proc_link("self/ns/mnt")
@@ -169,7 +172,10 @@ class SubstituteFiles:
     def new_symbols(self) -> ObjectSymbols:
         """Create a symbol resolver for one perf stream."""
         return ObjectSymbols(
-            was_replaced=self.was_replaced, mappings=self._mappings, reader_of=self.reader_of
+            was_replaced=self.was_replaced,
+            mappings=self._mappings,
+            reader_of=self.reader_of,
+            trusts_perf=lambda: self.trusts_perf,
         )
 
     def was_replaced(self, path: str) -> bool:
