@@ -364,6 +364,8 @@ def best_symbol_table(pid: int, path: str, elf: ElfFile) -> SymbolTable | None:
     table = named_functions(elf)
     with suppress(OSError, ElfError):
         table = table or symbol_table(system_debug_file(elf.build_id()))
+    if table is None and (build_id := elf.build_id()):  # A container has its own debug files.
+        table = read_object(pid, str(system_debug_file(build_id)), named_functions)
     if table is None and elf.debug_link():
         with suppress(OSError, ElfError), closing(ElfFile(open_debug_info(pid, path))) as debug:
             table = named_functions(debug)

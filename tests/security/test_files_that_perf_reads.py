@@ -142,8 +142,12 @@ def test_a_debug_file_that_only_the_target_may_read_gives_names() -> None:
 
 
 @needs(MOUNTS)
-async def test_a_containers_debug_file_is_found_by_its_build_id() -> None:
+@pytest.mark.parametrize("has_broker", [True, False])
+async def test_a_containers_debug_file_is_found_by_its_build_id(
+    monkeypatch: pytest.MonkeyPatch, has_broker: bool
+) -> None:
     """The program runs until its name is seen, because only a living process leads to its files."""
+    monkeypatch.setattr(live_script, "can_broker_opens", lambda: has_broker)
     build("attacker/own", "own", seconds=60)
     subprocess.run(["strip", "attacker/own", "-o", "attacker/app"], check=True)  # noqa: ASYNC221
     directory = f"/usr/lib/debug/.build-id/{BUILD_ID[:2]}"
@@ -156,10 +160,12 @@ async def test_a_containers_debug_file_is_found_by_its_build_id() -> None:
             assert await run.next_samples(10, lambda sample: "work_of_own" in run.symbols(sample))
 
 
-def test_roots_private_program_gets_its_names_even_if_it_exits_at_once() -> None:
+@pytest.mark.parametrize("has_broker", [True, False])
+def test_roots_private_program_gets_its_names_even_if_it_exits_at_once(has_broker: bool) -> None:
     build("root/brief", "own", seconds=0.002)
+    wrapper = () if has_broker else WITHOUT_BROKER
 
-    assert names_in_run("for _ in $(seq 200); do root/brief; done") == {"own"}
+    assert names_in_run("for _ in $(seq 200); do root/brief; done", wrapper) == {"own"}
 
 
 @pytest.fixture

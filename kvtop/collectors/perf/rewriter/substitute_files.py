@@ -176,6 +176,7 @@ class SubstituteFiles:
             mappings=self._mappings,
             reader_of=self.reader_of,
             trusts_perf=lambda: self.trusts_perf,
+            open_mapped=lambda path: None if self.trusts_perf else self.open_for_perf(path, path),
         )
 
     def was_replaced(self, path: str) -> bool:
