@@ -333,6 +333,12 @@ class SymbolTable(Struct, frozen=True):
     name_offsets: array[int]
     strings: bytes
 
+    @property
+    def size_in_bytes(self) -> int:
+        """The memory that the table takes."""
+        columns = self.starts, self.sizes, self.name_offsets, self.strings
+        return sum(memoryview(column).nbytes for column in columns)
+
     def name(self, address: int) -> str | None:
         """Return the function that contains an address, or None."""
         index = bisect_right(self.starts, address) - 1
@@ -360,11 +366,12 @@ def symbol_table(path: Path) -> SymbolTable | None:
 
 
 def best_symbol_table(pid: int, path: str, elf: ElfFile) -> SymbolTable | None:
-    """Return the best symbol table: the object's own, its debug file's, or its exports."""
+    """Return an object's symbol table, or else that of its debug file, or else its exports.
+
+    Debug files are opened with the process's permissions, and in its root directory.
+    """
     table = named_functions(elf)
-    with suppress(OSError, ElfError):
-        table = table or symbol_table(system_debug_file(elf.build_id()))
-    if table is None and (build_id := elf.build_id()):  # A container has its own debug files.
+    if table is None and (build_id := elf.build_id()):
         table = read_object(pid, str(system_debug_file(build_id)), named_functions)
     if table is None and elf.debug_link():
         with suppress(OSError, ElfError), closing(ElfFile(open_debug_info(pid, path))) as debug:

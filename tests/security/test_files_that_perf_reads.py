@@ -243,6 +243,19 @@ def test_a_symlink_reveals_no_names_without_a_broker(sandbox: Sandbox) -> None:
     assert names_in_run(f"{AS_ATTACKER} attacker/app", WITHOUT_BROKER) == set()
 
 
+@needs(MOUNTS)
+@pytest.mark.parametrize(("mode", "names"), [("600", set()), ("644", {"secret"})])
+def test_a_system_debug_file_gives_names_only_if_the_target_may_read_it(
+    mode: str, names: set[str]
+) -> None:
+    debug_file = f"/usr/lib/debug/.build-id/{BUILD_ID[:2]}/{BUILD_ID[2:]}.debug"
+    install = f"umask 022; install -D -m {mode} root/secret {debug_file}"
+    script = f'mount -t tmpfs none /usr/lib/debug; {install}; exec "$@"'
+    wrapper = "unshare", "--mount", "sh", "-c", script, "sh", *WITHOUT_BROKER
+
+    assert names_in_run(f"{AS_ATTACKER} attacker/app", wrapper) == names
+
+
 def test_the_targets_own_debug_file_gives_names_without_a_broker() -> None:
     subprocess.run(["objcopy", "--add-gnu-debuglink=attacker/own", "attacker/app"], check=True)
 

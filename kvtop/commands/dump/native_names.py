@@ -18,11 +18,7 @@ from kvtop.model.profile.source_calls import frames_at
 from kvtop.model.profile.stacks import StackTable
 from kvtop.model.thread_dump import SeenStack
 from kvtop.symbols.dwarf.reader import DwarfReader, missing_lines_note
-from kvtop.symbols.elf import (
-    ElfFile,
-    best_symbol_table,
-    read_object,
-)
+from kvtop.symbols.elf import ElfFile, best_symbol_table, read_object
 from kvtop.symbols.gopclntab import SCHEDULER_ROOT, go_frames, go_table
 from kvtop.symbols.objects import CodeAddress, ObjectSymbols
 

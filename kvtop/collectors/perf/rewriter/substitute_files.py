@@ -115,8 +115,8 @@ class SubstituteFiles:
         """Maps the /proc path that perf script prints for a substitute file to the original
         path."""
         self.trusts_perf = True
-        """False once a perf script opens files as root. It may then name a target's functions after
-        a debug file that the target may not read."""
+        """Whether perf's names for user code may be used. A perf script that opens files as root
+        can take them from a debug file that the target may not read."""
         self._total_bytes = 0
         self._perf_enters_containers = has_capabilities(CAP_SYS_ADMIN)
         self._own_namespace = proc_link("self/ns/mnt")
