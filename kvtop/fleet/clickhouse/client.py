@@ -264,8 +264,10 @@ class ClickHouseClient(Struct, frozen=True):
             reason = "it did not respond in time"
         elif isinstance(error, OSError) and error.strerror:
             reason = error.strerror
+        # A port without TLS may take the handshake for the start of a request, and wait for more.
+        state = "running with TLS on that port" if self.address.uses_tls else "running"
         return UnavailableError(
-            f"cannot reach {self.name}: {reason}; check the URL, and that the server is running."
+            f"cannot reach {self.name}: {reason}; check the URL, and that the server is {state}."
         )
 
     def _refusal(self, error: StatusError, is_insert: bool) -> StoreError:

@@ -8,8 +8,9 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
+from socketserver import StreamRequestHandler, ThreadingTCPServer
 
 import pytest
 
@@ -17,6 +18,7 @@ from kvtop.commands.watch.push.pusher import Pusher
 from kvtop.commands.watch.push.spool import Spool
 from kvtop.fleet.clickhouse.address import parse_destination
 from kvtop.fleet.clickhouse.client import PASSWORD_VARIABLE, USER_VARIABLE, Login
+from kvtop.fleet.clickhouse.errors import StoreError
 from kvtop.fleet.clickhouse.read import open_fleet
 from kvtop.fleet.clickhouse.schema import INCIDENTS, create_tables, drop_expired
 from tests.environment import needs_tool
@@ -297,8 +299,33 @@ def test_the_native_port_is_an_error(shards: list[Server], tmp_path: Path) -> No
     assert "does not respond like ClickHouse over HTTP" in first_error(url, tmp_path)
 
 
-def test_tls_to_a_plain_port_is_an_error(url: str, tmp_path: Path) -> None:
-    assert "only for TLS" in first_error(url.replace("clickhouse:", "clickhouses:"), tmp_path)
+def test_tls_to_a_plain_port_is_an_error(url: str) -> None:
+    """The handshake's random bytes decide whether ClickHouse refuses it or waits for more."""
+    with pytest.raises(StoreError, match=r"only for TLS|with TLS on that port"):
+        client_for(url.replace("clickhouse:", "clickhouses:")).select("SELECT 1")
+
+
+@pytest.mark.parametrize(
+    ("reply", "advice"),
+    [(b"HTTP/1.0 400 Bad Request\r\n\r\n", "only for TLS"), (b"", "with TLS on that port")],
+    ids=["refuses", "waits"],
+)
+def test_a_failed_handshake_is_one_error_about_tls(
+    reply: bytes, advice: str, tmp_path: Path
+) -> None:
+    class Handler(StreamRequestHandler):
+        def handle(self) -> None:
+            with suppress(ConnectionError):
+                self.wfile.write(reply)
+                self.rfile.read()
+
+    with ThreadingTCPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, args=(0.02,)).start()
+        try:
+            url = f"clickhouses://127.0.0.1:{server.server_address[1]}?service=shop"
+            assert advice in first_error(url, tmp_path)
+        finally:
+            server.shutdown()
 
 
 @pytest.mark.slow
