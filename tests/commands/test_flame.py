@@ -23,10 +23,22 @@ from tests.environment import needs_perf
 from tests.factories.perf_data import perf_data
 from tests.formats.svg_reader import open_written
 from tests.formats.test_perf_text import FRAMES, HEADS
+from tests.security.targets import compile_c
 
 pytestmark = pytest.mark.live
 
 FOLDED = "_start;main;work;malloc 30\n_start;main;rest 10\nkthread;idle_[k] 5\n"
+FORMATS_NUMBERS = r"""
+#include <stdio.h>
+__attribute__((noinline)) void count(void) { for (volatile int n = 0; n < 100; n++); }
+int main(void) {
+    char text[32];
+    for (int n = 0; n < 1000000; n++) {
+        snprintf(text, sizeof text, "%d", n);
+        count();
+    }
+}
+"""
 
 
 def flame(*argv: str | Path, stdin: bytes | str = b"") -> subprocess.CompletedProcess[bytes]:
@@ -182,7 +194,8 @@ def self_samples_by_symbol(stacks: Counter[str]) -> Counter[str]:
 @needs_perf
 def test_perf_data_as_a_file_and_through_a_pipe(tmp_path: Path) -> None:
     data = tmp_path / "perf.data"
-    work = "sum(n * n for n in range(2_000_000))"
+    # Without debug information, from which kvtop would add inlined functions that perf lacks.
+    program = compile_c(FORMATS_NUMBERS, tmp_path / "numbers", "-g0", "-fno-omit-frame-pointer")
     record = [
         "perf",
         "record",
@@ -195,7 +208,7 @@ def test_perf_data_as_a_file_and_through_a_pipe(tmp_path: Path) -> None:
         "-o",
         data,
     ]
-    subprocess.run([*record, "--", sys.executable, "-c", work], check=True, timeout=60)
+    subprocess.run([*record, "--", program], check=True, timeout=60)
     script = subprocess.run(["perf", "script", "-i", data], capture_output=True, timeout=60)
     samples = script.stdout.count(b"\n\n")
     assert samples > 10
@@ -205,7 +218,7 @@ def test_perf_data_as_a_file_and_through_a_pipe(tmp_path: Path) -> None:
     ):
         assert conversion.returncode == 0, conversion.stderr
         assert weights(conversion).total() == samples
-        assert all(stack.startswith("python") for stack in weights(conversion))
+        assert all(stack.startswith("numbers;") for stack in weights(conversion))
     from_text = weights(flame("--format", "folded", stdin=script.stdout))
     assert from_text.total() == samples
     # Only in perf.data does kvtop name the functions of a stripped libc, which perf leaves unknown.
