@@ -130,6 +130,22 @@ def test_a_python_function_has_its_source_if_only_the_target_has_a_legacy_locale
     assert b"the hot line" in output_of([*KVTOP, recording, "--function", "work"], utf_8)
 
 
+@needs_perf
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [(), ("--no-bpf",)], ids=["default", "without bpf"])
+def test_a_python_file_keeps_its_name_if_the_target_has_an_ascii_locale(
+    tmp_path: Path, options: Sequence[str]
+) -> None:
+    script, recording = tmp_path / "订单.py", tmp_path / "run.kvtop"
+    script.write_text(PYTHON_PROGRAM)
+    command = "env", "LC_ALL=POSIX", "PYTHONUTF8=0", sys.executable, "-S", str(script)
+    utf_8 = environment_for("UTF-8", tmp_path)
+
+    output_of([*KVTOP, "--once", *options, "-o", recording, "--", *command], utf_8)
+
+    assert "订单.py:3".encode() in output_of([*KVTOP, recording, "--function", "work"], utf_8)
+
+
 def test_a_dump_shows_the_source_of_a_script_whose_path_is_not_utf_8(tmp_path: Path) -> None:
     script = new_directory(tmp_path, IN_GBK) / "app.py"
     script.write_text("print(flush=True); input()  # the only line\n")

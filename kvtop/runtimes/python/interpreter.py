@@ -40,7 +40,7 @@ _LOAD_RIP_RELATIVE = re.compile(rb"\x48\x8b\x05(.{4})", re.DOTALL)  # x86-64: mo
 _LOAD_ARGUMENT = re.compile(rb"\x48\x8b[\x05\x3d](.{4})", re.DOTALL)  # the same, or into rdi
 _SEMAPHORE_BYTES = 32
 _ACCESSOR_BYTES = 16
-_LEGACY_ENCODING = re.compile(rb"(?:gb|big5|euc|shift|iso8859|koi8|cp|tis)[\w-]*(?=\0)")
+_LEGACY_ENCODING = re.compile(rb"(?:ascii|gb|big5|euc|shift|iso8859|koi8|cp|tis)[\w-]*(?=\0)")
 """Matches the file system encodings from which kvtop converts the target's file names. Only locale
 codecs are allowed, because the target supplies the name and some other codecs are slow.
 """
