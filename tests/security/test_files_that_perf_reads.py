@@ -102,7 +102,9 @@ async def test_a_debug_link_reveals_no_names_in_perf_unfold(sandbox: Sandbox) ->
 @needs_tool("node")
 async def test_perf_unfold_has_the_names_in_a_perf_map() -> None:
     script = "function spin() { for (let i = 0; i < 1e6; i++); } for (;;) spin()"
-    command = "env", "-C", "attacker", "node", "--perf-basic-prof", "-e", script
+    # Within a second, V8 would inline the function, and the map would name only its caller.
+    options = "--perf-basic-prof", "--no-turbo-inlining", "--no-maglev-inlining"
+    command = "env", "-C", "attacker", "node", *options, "-e", script
 
     text = await unfolded(*command, function="spin")
 
