@@ -150,6 +150,14 @@ def test_a_dash_is_not_taken_for_the_name_of_a_report_file(home: dict[str, str])
         load(flags("--report", "-"), home)
 
 
+@pytest.mark.parametrize(("name", "command"), [("run.html", "report"), ("RUN.SVG", "flame")])
+def test_a_text_report_is_not_written_under_the_name_of_a_page(
+    home: dict[str, str], name: str, command: str
+) -> None:
+    with pytest.raises(UsageError, match=f"then run kvtop {command}"):
+        load(flags("--report", name), home)
+
+
 def test_completion_choices_match_the_parser() -> None:
     for option in OPTIONS:
         for choice in option.choices:
