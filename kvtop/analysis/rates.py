@@ -48,26 +48,28 @@ def cpu_cores(
     """Return the mean number of cores in use, including child processes."""
     if state.info.is_machine and labels is None:
         return machine_rate(state, lambda machine: machine.busy_cores, start, end)
+    if counters_miss_targets(state, start, end, labels):
+        return _cores_by_proc(state, start, end, labels)
     if (milliseconds := event_rate(state, TASK_CLOCK, start, end, labels)) is not None:
-        return _with_uncounted(state, milliseconds / _MS_PER_SECOND, start, end, labels)
+        return milliseconds / _MS_PER_SECOND
     command = state.command_exit
     if command and labels is None and start <= command.started_at and command.time <= end:
         return command.cores_used
     return _cores_by_proc(state, start, end, labels)
 
 
-def _with_uncounted(
-    state: RunState, counted_cores: float, start: float, end: float, labels: Labels
-) -> float:
-    """Return the cores by /proc instead of the task-clock's, if perf stat has missed busy targets.
+def counters_miss_targets(state: RunState, start: float, end: float, labels: Labels = None) -> bool:
+    """Return whether the sums of the counters lack a target that /proc shows to be busy.
 
     A target that exits while perf stat starts is never counted.
     """
     read = _chosen(state, state.processes.usage_over_time, labels)
     if all(state.counters.total(label, TASK_CLOCK) is not None for label in read):
-        return counted_cores
+        return False
+    if (milliseconds := event_rate(state, TASK_CLOCK, start, end, labels)) is None:
+        return False
     by_proc = _cores_by_proc(state, start, end, labels) or 0.0
-    return by_proc if scale_to_task_clock(by_proc, counted_cores) is None else counted_cores
+    return scale_to_task_clock(by_proc, milliseconds / _MS_PER_SECOND) is None
 
 
 def scale_to_task_clock(task_clock_cores: float, user_and_system_cores: float) -> float | None:

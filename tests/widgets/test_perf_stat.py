@@ -116,6 +116,26 @@ async def test_an_inexact_software_counter_is_marked_as_a_lower_bound(tmp_path: 
     ]
 
 
+@pytest.mark.parametrize(
+    ("percent", "expected"),
+    [
+        (100, ["task-clock 1.01 s", "page-faults ≥300"]),
+        (0, ["task-clock 10 ms", "page-faults 300"]),
+    ],
+)
+async def test_a_sum_is_a_lower_bound_if_a_busy_target_was_never_counted(
+    tmp_path: Path, percent: int, expected: list[str]
+) -> None:
+    state = state_with_targets("master", "worker")
+    for second in range(3):
+        state.apply(ProcessUsage(START + second, "master", 1, 1, 0, 1, "sleeping"))
+        state.apply(ProcessUsage(START + second, "worker", 2, percent, 0, 1, "running"))
+        count(state, "master", "task-clock", 10, second + 1)
+        count(state, "master", "page-faults", 300, second + 1)
+
+    assert set(expected) <= set(await rates(state, tmp_path))
+
+
 @pytest.mark.parametrize(("seconds", "value"), [(10, "≥100"), (40, "100")])
 async def test_a_mean_is_an_estimate_while_its_window_has_an_inexact_reading(
     tmp_path: Path, seconds: int, value: str
