@@ -63,6 +63,13 @@ def test_rounds_that_no_request_is_faster_than_are_not_called_a_timer() -> None:
     assert not finding.recommendation
 
 
+def test_batches_that_leave_some_requests_waiting_are_not_called_a_timer() -> None:
+    finding = answered_at(TICKS, between(0.05, 0.25)).first
+
+    assert finding.headline.endswith("; replies go out in batches every 100 ms")
+    assert not finding.recommendation
+
+
 @pytest.mark.parametrize(
     ("replies", "latencies"),
     [(TICKS, [0.08] * 290), (sorted(between(0.5, 29.5))[::-1], between(0.05, 0.15)[::-1])],
