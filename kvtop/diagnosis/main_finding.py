@@ -503,7 +503,8 @@ def _cpu_use(place: Place, panes: Panes) -> str:
     shares = shares_in(
         profile.table, profile.counts, place.by_importance, path_of=path_as_in_perf_top
     )
-    if len(place.functions) == 1 and code_origin(place.main.frame) is CodeOrigin.ENTRY_POINT:
+    is_entry_point = code_origin(place.main.frame) is CodeOrigin.ENTRY_POINT and not place.imported
+    if len(place.functions) == 1 and is_entry_point:
         # An entry point is on every stack, so only its self time is informative.
         rows = program_functions(profile.table, profile.counts)
         own = next((row.self_share for row in rows if row.frame == place.main.frame), 0.0)

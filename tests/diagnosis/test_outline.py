@@ -86,6 +86,19 @@ def test_the_top_level_of_a_script_is_blamed_only_for_its_self_time() -> None:
     assert finding.headline == "shop.py:17 uses 60% of CPU time itself"
 
 
+@pytest.mark.parametrize("own", [3, 150])
+def test_an_import_has_its_whole_share_whatever_its_self_time(own: int) -> None:
+    importlib = managed_frame("_call_with_frames_removed", "<frozen importlib._bootstrap>")
+    worker = package("perform", "jobs/worker.py")
+    importing = worker, importlib, managed_frame("<module>", "/srv/invoices.py", 3)
+    scenario = cpu_bound().cpu_samples(own, *importing).cpu_samples(100, worker)
+    for name in "orm", "http", "templates":
+        module = package("<module>", f"{name}/__init__.py")
+        scenario.cpu_samples((900 - own) // 3, *importing, importlib, module)
+
+    assert scenario.headline == "import invoices uses 90% of CPU time"
+
+
 def test_a_top_level_that_mostly_calls_others_is_not_blamed() -> None:
     assert script_with_small_callees(cpu_bound()).rule_ids == []
 
