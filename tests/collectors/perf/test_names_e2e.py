@@ -123,7 +123,8 @@ async def test_a_stripped_c_program_is_reported_with_a_fix(tmp_path: Path) -> No
 @needs_tool("node")
 @pytest.mark.parametrize("named", [True, False])
 async def test_jit_functions_need_a_perf_map_and_kvtop_says_so(named: bool, tmp_path: Path) -> None:
-    options = ["--perf-basic-prof"] if named else []
+    options = ["--no-turbo-inlining", "--no-maglev-inlining"]  # The map lacks inlined functions.
+    options += ["--perf-basic-prof"] if named else []
     # Node.js writes a log file into its working directory.
     with processes(["node", *options, "-e", NODE_SOURCE], cwd=tmp_path) as (node,):
         # perf misses memory that is mapped while it attaches, so let V8 finish starting.
