@@ -19,6 +19,9 @@ OPEN_FILE_LIMITS_AT_START = resource.getrlimit(resource.RLIMIT_NOFILE)
 profiled command."""
 _DATA_LIMIT_AT_START, _ = resource.getrlimit(resource.RLIMIT_DATA)
 _DEFAULT_OPEN_FILES = 1024
+_MIN_OPEN_FILES_FOR_TRACING = 128
+"""The lowest RLIMIT_NOFILE at which kvtop uses BPF and traces crashes. BPF takes about 50
+descriptors and crashes two per CPU, and both must leave some for perf and the other collectors."""
 _MB = 1 << 20
 _MIN_THREAD_STACK_BYTES = 2 * _MB
 """The size of a thread's stack if RLIMIT_STACK is unlimited (pthread_create(3))."""
@@ -155,6 +158,11 @@ def raise_if_shortage(error: OSError) -> None:
     """Raise ShortageError if a call has failed for lack of descriptors or memory."""
     if error.errno in (*_EXPLANATIONS_BY_ERRNO, errno.ENOMEM):
         raise ShortageError(explain_shortage(error)) from error
+
+
+def may_open_files_for_tracing() -> bool:
+    """Return whether the limit of open files leaves room for more than a profile."""
+    return open_file_limit() >= _MIN_OPEN_FILES_FOR_TRACING
 
 
 def open_file_limit() -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import resource
 import shlex
@@ -151,6 +152,16 @@ def test_a_few_dozen_files_are_enough_for_a_profile(files: int, attach: list[str
     assert "SELF CPU" in result.stdout
     assert "has exited" not in result.stdout
     assert "failed" not in result.stdout
+    assert "has been reached" not in " ".join(result.stdout.split())
+
+
+@needs_perf
+def test_few_files_are_left_to_the_profile_instead_of_the_tracing_of_crashes(
+    attach: list[str],
+) -> None:
+    result = run_after("ulimit -n 100", *KVTOP, *attach, "--json")
+
+    assert json.loads(result.stdout)["collectors"]["crash_stacks"]["health"] == "unavailable"
 
 
 @needs_perf

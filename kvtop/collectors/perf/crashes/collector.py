@@ -22,6 +22,7 @@ from kvtop.linux.permissions import may_sample_machine
 from kvtop.model.events import CRASH_STACKS, CrashFrame, CrashStack, Emit, Health
 from kvtop.util.async_tasks import cancel, first_completed, set_within
 from kvtop.util.process import signal_name
+from kvtop.util.resources import may_open_files_for_tracing
 from kvtop.util.token_bucket import TokenBucket
 lazy from kvtop.collectors.perf.crashes.frames import crash_frames
 
@@ -96,6 +97,10 @@ class CrashStacks(StatusReporter):
         if not may_sample_machine():
             reason = "Tracing signals is not permitted."
             self._report(emit, Health.UNAVAILABLE, reason, fix=permission_hint())
+            return None
+        if not may_open_files_for_tracing():
+            reason = "The limit of open files is too low."
+            self._report(emit, Health.UNAVAILABLE, reason, fix="raise it with ulimit -n")
             return None
         self._record.code_mappings.on_mapping = self._files.note
         opening = asyncio.get_running_loop().run_in_executor(None, FatalSignals)
