@@ -21,7 +21,7 @@ _DATA_LIMIT_AT_START, _ = resource.getrlimit(resource.RLIMIT_DATA)
 _DEFAULT_OPEN_FILES = 1024
 _MIN_OPEN_FILES_FOR_TRACING = 128
 """The lowest RLIMIT_NOFILE at which kvtop uses BPF and traces crashes. BPF takes about 50
-descriptors and crashes two per CPU, and both must leave some for perf and the other collectors."""
+descriptors, and tracing crashes takes two per CPU. perf and the other collectors need some too."""
 _MB = 1 << 20
 _MIN_THREAD_STACK_BYTES = 2 * _MB
 """The size of a thread's stack if RLIMIT_STACK is unlimited (pthread_create(3))."""

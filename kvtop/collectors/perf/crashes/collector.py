@@ -100,7 +100,8 @@ class CrashStacks(StatusReporter):
             return None
         if not may_open_files_for_tracing():
             reason = "The limit of open files is too low."
-            self._report(emit, Health.UNAVAILABLE, reason, fix="raise it with ulimit -n")
+            fix = "raise the limit of open files with ulimit -n"
+            self._report(emit, Health.UNAVAILABLE, reason, fix=fix)
             return None
         self._record.code_mappings.on_mapping = self._files.note
         opening = asyncio.get_running_loop().run_in_executor(None, FatalSignals)
